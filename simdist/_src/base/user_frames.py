@@ -36,7 +36,7 @@ def add_location(message: str, error: BaseException) -> str:
         return message
     statement = linecache.getline(frame.f_code.co_filename, line).strip()
     text = f"{message}{LOCATION_PREFIX}{_describe_frame(frame, line)}{f': {statement}' if statement else ''}"
-    methods = [one for one in frames if _find_class(one[0])]
+    methods = [frame for frame in frames if _find_class(frame[0])]
     return f"{text}\n  called from {_describe_frame(*methods[-1])}" if methods and not _find_class(frame) else text
 
 
@@ -57,10 +57,10 @@ def _list_user_frames(error: BaseException) -> list[tuple[FrameType, int]]:
         chain.append(cause)
     # An installed package counts as the user's if it defines a method.
     packages = {cls.__module__.partition(".")[0] for cls in iter_subclasses(Settings)}
-    for one in reversed(chain):
+    for link in reversed(chain):
         # Other simdist errors are raised on purpose, and name a setting.
-        if isinstance(one, ProgramError) or not isinstance(one, SimdistError):
-            frames = [pair for pair in traceback.walk_tb(one.__traceback__) if _is_user_frame(pair[0], packages)]
+        if isinstance(link, ProgramError) or not isinstance(link, SimdistError):
+            frames = [pair for pair in traceback.walk_tb(link.__traceback__) if _is_user_frame(pair[0], packages)]
             if frames:
                 return frames
     return []

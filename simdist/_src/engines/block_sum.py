@@ -220,7 +220,7 @@ def _plan_levels(group: BlockGroup, sample: Tensor) -> list[_Level]:
     ranks = dict(sorted({group.me: group.local, **group.others}.items()))
     count = len(ranks)
     length = sample.numel()
-    subtrees = sum(len(group.list_subtrees(own)) for own in ranks.values())
+    subtrees = sum(len(group.list_subtrees(members)) for members in ranks.values())
     # The traffic of all processes together without and with slicing, in multiples of the tensor's size.
     direct = subtrees * (count - 1)
     sliced = subtrees * (count - 1) / count + count - 1

@@ -87,7 +87,7 @@ def resolve_wave(
     None for other operations. ``records`` has the bytes and FLOPs to simulate. ``execute`` runs one collective.
     """
     results: list[tuple[Any, Sequence[CollectiveOp | ComputeOp | SleepOp]]] = [
-        execute(one) if isinstance(one, COLLECTIVES) else (None, (describe_local(one),)) for one in wave
+        execute(request) if isinstance(request, COLLECTIVES) else (None, (describe_local(request),)) for request in wave
     ]
     return [tuple(answer for answer, _ in results)], group_by_phase([ops for _, ops in results])
 
@@ -230,7 +230,9 @@ def _are_alike(wave: Wave, other: Wave) -> bool:
     """Return whether two workers issued the same operations, ignoring collectives' tensor sizes and encoding costs."""
     if list(map(_signature, wave)) == list(map(_signature, other)):
         return True
-    return [_signature(_omit_costs(one)) for one in wave] == [_signature(_omit_costs(one)) for one in other]
+    return [_signature(_omit_costs(request)) for request in wave] == [
+        _signature(_omit_costs(request)) for request in other
+    ]
 
 
 def _contrast_waves(wave: Wave, other: Wave) -> str:

@@ -245,11 +245,11 @@ class RequestCodec:
         skipped: dict[torch.device, tuple[int, ...]] = {}
 
         def draw(shape: Sequence[int], device: torch.device) -> Tensor:
-            for one in streams if device in skipped else ():
-                one.draw(skipped[device], device)
+            for noise in streams if device in skipped else ():
+                noise.draw(skipped[device], device)
             if idle:
                 skipped[device] = (idle, *shape[lead + 1 :])
-            drawn = torch.stack([one.draw(shape[lead:], device) for one in streams])
+            drawn = torch.stack([stream.draw(shape[lead:], device) for stream in streams])
             if dim is None:
                 return drawn[0]
             return drawn.reshape(*(len(streams) if i == dim else 1 for i in range(lead)), *shape[lead:])

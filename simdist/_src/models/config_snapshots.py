@@ -41,7 +41,7 @@ def list_differences(stored: Mapping[str, Any], current: Mapping[str, Any]) -> I
     """Describe each value of the snapshot ``stored`` that the snapshot ``current`` has differently."""
     for key, value in stored.items():
         if isinstance(value, Mapping) and isinstance(current.get(key), Mapping):
-            yield from (f"{key}.{one}" for one in list_differences(value, current[key]))
+            yield from (f"{key}.{name}" for name in list_differences(value, current[key]))
         elif key in current and value != current[key]:
             yield f"{key}={value!r} (now {current[key]!r})"
 

@@ -88,7 +88,7 @@ class _ChunkedLoss(torch.autograd.Function):
         x, weight, targets, *grads = ctx.saved_tensors
         factor = output_grads[0] / targets.shape[-1]
         if torch.is_grad_enabled():  # a Hessian-vector product needs the graph of the gradients
-            leaves = [one if one.requires_grad else one.detach().requires_grad_() for one in (x, weight)]
+            leaves = [tensor if tensor.requires_grad else tensor.detach().requires_grad_() for tensor in (x, weight)]
             grads = torch.autograd.grad(ctx.total(*leaves, targets), leaves, factor, create_graph=True)
         else:
             grads = [(grad * factor[..., None, None]).to(x.dtype) for grad in grads]

@@ -286,7 +286,7 @@ class Task(ABC):
 
     def list_matmul_dtypes(self) -> set[MatmulDtype]:
         """Return the dtypes other than the parameters' in which matmuls run, as under ``torch.autocast``."""
-        return {one.dtype for segment in self.stretches or () for one in segment.dtypes} - {""}
+        return {share.dtype for segment in self.stretches or () for share in segment.dtypes} - {""}
 
     def buffers(self) -> dict[str, Tensor]:
         """Return the initial values of the buffers that training updates, such as batch norm statistics."""

@@ -36,7 +36,9 @@ def count_micro_batches(scenario: Scenario) -> float:
 def can_split_batch(scenario: Scenario) -> bool:
     """Return whether each of ``compute.groups`` holds whole replicas that train, so that it can have its own batch."""
     groups, size = scenario.compute.groups, scenario.workers // scenario.mesh.replicas
-    return len(groups) > 1 and not scenario.schedule.server_replicas and not any(one.workers % size for one in groups)
+    return (
+        len(groups) > 1 and not scenario.schedule.server_replicas and not any(group.workers % size for group in groups)
+    )
 
 
 def split_batch(scenario: Scenario, choose_accumulate: bool) -> Scenario:
@@ -78,7 +80,9 @@ def reset_shares(scenario: Scenario) -> dict[str, Any]:
 
 def describe_groups(groups: Sequence[WorkerGroup]) -> dict[str, Any]:
     """Return the override that sets ``compute.groups``, if there are any."""
-    return {"compute.groups": [one.model_dump(mode="json", exclude_defaults=True) for one in groups]} if groups else {}
+    return (
+        {"compute.groups": [group.model_dump(mode="json", exclude_defaults=True) for group in groups]} if groups else {}
+    )
 
 
 def _divide(scenario: Scenario, micro_batches: int) -> tuple[float, list[WorkerGroup]]:

@@ -269,7 +269,7 @@ class RunCheckpointer:
         """
         if checkpoint.timing_revision != TIMING_REVISION:
             rows = (checkpoint.recorded.steps, record.session.recorder.steps)
-            before, after = (own[-1]["simulated_seconds"] if own else 0.0 for own in rows)
+            before, after = (history[-1]["simulated_seconds"] if history else 0.0 for history in rows)
             if not math.isclose(before, after):
                 self._log(
                     f"note: the current timing model retimes the completed steps from {before:.6g} to {after:.6g} "

@@ -313,13 +313,13 @@ def _describe_array(x: Any) -> Any:
 
 
 def _list_instructions(code: CodeType) -> list[dis.Instruction]:
-    return [one for one in dis.get_instructions(code) if one.opname not in _INERT]
+    return [instruction for instruction in dis.get_instructions(code) if instruction.opname not in _INERT]
 
 
 def _describe_code(code: CodeType) -> Any:
     """Return the signature and the instructions of a code object, including those of its nested code."""
     instructions = _list_instructions(code)
-    offsets = [one.offset for one in instructions]
+    offsets = [instruction.offset for instruction in instructions]
 
     def locate(offset: int) -> int:
         return int(np.searchsorted(offsets, offset))
@@ -340,7 +340,12 @@ def _describe_code(code: CodeType) -> Any:
         described.append((one.opname.replace("LOAD_METHOD", "LOAD_ATTR"), argument))
     handlers = getattr(dis.Bytecode(code), "exception_entries", ())
     arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-    return arguments, code.co_flags & _SIGNATURE_FLAGS, described, [list(map(locate, one[:3])) for one in handlers]
+    return (
+        arguments,
+        code.co_flags & _SIGNATURE_FLAGS,
+        described,
+        [list(map(locate, handler[:3])) for handler in handlers],
+    )
 
 
 def _iter_global_reads(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

@@ -235,8 +235,12 @@ def hash_inputs(scenario: Scenario) -> dict[str, str]:
 def _name_user_modules() -> dict[str, str]:
     """Return the names of the imported modules that are not installed, by file."""
     namespaces = [vars(module) for module in [*sys.modules.values()] if type(module) is ModuleType]
-    own = (one for one in namespaces if one.get("__name__") != MAIN and one.get("__file__") and is_user_namespace(one))
-    return {one["__file__"]: one["__name__"] for one in own}
+    own = (
+        namespace
+        for namespace in namespaces
+        if namespace.get("__name__") != MAIN and namespace.get("__file__") and is_user_namespace(namespace)
+    )
+    return {namespace["__file__"]: namespace["__name__"] for namespace in own}
 
 
 def _find_edited_modules(names: Mapping[str, str]) -> dict[str, str | None]:

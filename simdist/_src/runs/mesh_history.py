@@ -37,8 +37,8 @@ class MeshTraffic(NamedTuple):
 def count_link_bytes(traffic: Sequence[MeshTraffic], steps: int, key: str = "bandwidth") -> float | None:
     """Return the mean bytes per step on the links whose rate is ``network.<key>``; None if there are no such links."""
     counts = [
-        build_link_traffic(one.conditions, one.network, key, one.shared).count_per_step(one.transfers, steps)
-        for one in traffic
+        build_link_traffic(phase.conditions, phase.network, key, phase.shared).count_per_step(phase.transfers, steps)
+        for phase in traffic
     ]
     known = [count for count in counts if count is not None]
     return sum(known) if known else None

@@ -46,7 +46,10 @@ def select_sites(scenario: Scenario, sites: list[list[int]]) -> dict[str, Any]:
     """Return the overrides that keep only the workers of ``sites``, each with a full batch."""
     workers, speeds = [worker for site in sites for worker in site], scenario.compute.speeds
     hosts = scenario.network.network(scenario.workers).hosts
-    overrides = {**_shrink_mesh(scenario, len(workers)), **_place_workers(scenario, [hosts[one] for one in workers])}
+    overrides = {
+        **_shrink_mesh(scenario, len(workers)),
+        **_place_workers(scenario, [hosts[worker] for worker in workers]),
+    }
     if speeds:
         overrides["compute.speeds"] = {index: speeds[one] for index, one in enumerate(workers) if one in speeds}
     if groups := scenario.compute.list_worker_groups():

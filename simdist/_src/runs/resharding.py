@@ -119,7 +119,7 @@ def _regroup(checkpoint: Checkpoint, engine: StateSource, mesh: MeshShape) -> Se
     """
     saved = [SavedBlock.from_bytes(data) for _, data in checkpoint.blocks]
     blocks = [SavedBlock.from_bytes(data) for _, data in engine.save()]
-    if [(one.form, one.workers) for one in saved] == [(one.form, one.workers) for one in blocks]:
+    if [(block.form, block.workers) for block in saved] == [(block.form, block.workers) for block in blocks]:
         return [SerializedBlock(*block) for block in checkpoint.blocks]
     if any(has_wrapped_optimizer(block.states) for block in saved):
         return None

@@ -154,7 +154,7 @@ class SiteLayout:
 
 def _describe_gpus(specs: tuple[SiteSpec, ...]) -> dict[str, Any]:
     groups = [spec.gpus for spec in specs]
-    first, *others = (one.device_settings for one in groups)
+    first, *others = (group.device_settings for group in groups)
     if all(other == first for other in others):
         return {f"compute.{key}": value for key, value in first.items()}
     return {**describe_fastest_device(groups), **describe_groups(groups)}

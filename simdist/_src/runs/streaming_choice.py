@@ -61,7 +61,7 @@ def _explain_default(scenario: Scenario, job: Job, workers: int, capacities: Cap
     # A GPU's parameters are initialized on its host.
     needs = [size] if scenario.engine.device == "cpu" else [model, size]
     capacities = capacities or _list_local_capacities(scenario, -(-scenario.workers // workers))
-    users = Counter(pair for own in capacities for pair in zip(own, needs, strict=False))
+    users = Counter(pair for pairs in capacities for pair in zip(pairs, needs, strict=False))
     share = max(count * need / capacity.size for (capacity, need), count in users.items())
     if share <= MAX_WHOLE_SHARE:
         return f"that takes only {share:.0%} of the memory (engine.streaming=true streams anyway)"

@@ -123,7 +123,7 @@ def build_compute(timed: HasTimingConfig, is_mean: bool = False) -> ComputeModel
     if not is_mean or compute.stragglers is None:
         return model
     factor = compute.stragglers.average_factors(timed.workers)
-    return replace(model, slowness=tuple(factor * one for one in model.slowness), stragglers=None)
+    return replace(model, slowness=tuple(factor * slowness for slowness in model.slowness), stragglers=None)
 
 
 def _build_device_model(compute: ComputeSettings, timed: HasTimingConfig) -> ComputeModel:

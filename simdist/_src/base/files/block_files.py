@@ -98,7 +98,7 @@ class StoredBlock:
         """Return the parts that hold the given bytes of the archive."""
         sizes = accumulate((self.files[name].size for _, name in self.parts), initial=0)
         starts = [offset + before for (offset, _), before in zip(self.parts, sizes, strict=False)]
-        spans = (self.parts[bisect_left(starts, one.start) : bisect_left(starts, one.stop)] for one in records)
+        spans = (self.parts[bisect_left(starts, record.start) : bisect_left(starts, record.stop)] for record in records)
         return {name for span in spans for _, name in span}
 
     def __bytes__(self) -> bytes:

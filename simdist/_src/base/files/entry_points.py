@@ -23,7 +23,7 @@ def list_entry_points() -> list[tuple[str, str, str]]:
     from importlib.metadata import entry_points  # slow to import
 
     declared = entry_points()
-    found = ((kind, one) for kind, title in CATEGORIES.items() for one in declared.select(group=f"simdist.{title}"))
+    found = ((kind, point) for kind, title in CATEGORIES.items() for point in declared.select(group=f"simdist.{title}"))
     return sorted({(kind, one.name, "".join(one.value.partition("[")[0].split())) for kind, one in found})
 
 

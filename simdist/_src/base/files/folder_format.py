@@ -45,7 +45,9 @@ def find_run_folders(folder: Path) -> list[Path]:
         ],
     }
     patterns = [pattern for mark, below in layouts.items() if (folder / mark).is_file() for pattern in below]
-    return sorted(file.parent for one in patterns for file in folder.glob(f"{one}environment.json") if file.is_file())
+    return sorted(
+        file.parent for pattern in patterns for file in folder.glob(f"{pattern}environment.json") if file.is_file()
+    )
 
 
 def find_ladder(folder: Path) -> Path | None:

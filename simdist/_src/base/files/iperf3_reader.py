@@ -201,10 +201,12 @@ def _parse_json(test: Mapping[str, Any], where: str) -> tuple[list[Transfer], bo
         hosts = hosts[::-1]
     transfers = []
     for suffix, (source, target) in (("", hosts), ("_bidir_reverse", hosts[::-1])):
-        sums = [one[f"sum{suffix}"] for one in test.get("intervals", []) if f"sum{suffix}" in one]
+        sums = [interval[f"sum{suffix}"] for interval in test.get("intervals", []) if f"sum{suffix}" in interval]
         if suffix and not sums and f"sum_sent{suffix}" not in end:
             continue
-        reports = [(one["start"], one["end"], one["bits_per_second"]) for one in sums if not one.get("omitted")]
+        reports = [
+            (total["start"], total["end"], total["bits_per_second"]) for total in sums if not total.get("omitted")
+        ]
         intervals = _clean([Interval(*map(float, report)) for report in reports])
         datagrams = end.get(f"sum{suffix}", {})
         lost = datagrams.get("lost_percent", 0) / 100
@@ -235,7 +237,9 @@ def _parse_text(before: str, text: str, where: str) -> tuple[list[Transfer], boo
     protocol = "UDP" if "Datagrams" in text else "TCP"
     (peer, port), *others = _TEST_START.findall(text)
     local, local_port, remote = connections[0] if connections else ("this host", 0, peer)
-    if others and (len({one[::2] for one in connections}) > 1 or text.count("Reverse mode") % (len(others) + 1)):
+    if others and (
+        len({connection[::2] for connection in connections}) > 1 or text.count("Reverse mode") % (len(others) + 1)
+    ):
         raise InputError(
             f"{where}: got the interleaved lines of tests in different directions; expected a file or a title (-T) "
             "for each"
@@ -287,7 +291,7 @@ def parse_row_rate(row: re.Match[str]) -> float:
 
 def _clean(reports: list[Interval]) -> tuple[Interval, ...]:
     """Drop repeated intervals and a very short last one."""
-    kept = [one for one in dict.fromkeys(reports) if one.end > one.start]
+    kept = [report for report in dict.fromkeys(reports) if report.end > report.start]
     if kept and kept[-1].end - kept[-1].start < _MIN_INTERVAL * (kept[0].end - kept[0].start):
         kept.pop()
     return tuple(kept)
@@ -295,12 +299,12 @@ def _clean(reports: list[Interval]) -> tuple[Interval, ...]:
 
 def average_rate(intervals: Sequence[Interval]) -> float:
     """Return the time-weighted mean rate in bit/s, or 0 without intervals."""
-    seconds = sum(one.end - one.start for one in intervals)
-    return sum(one.rate * (one.end - one.start) for one in intervals) / seconds if seconds else 0.0
+    seconds = sum(interval.end - interval.start for interval in intervals)
+    return sum(interval.rate * (interval.end - interval.start) for interval in intervals) / seconds if seconds else 0.0
 
 
 def _check_rates(transfers: list[Transfer], error: str | None) -> list[Transfer]:
-    if not all(0 < one.rate < float("inf") for one in transfers):
+    if not all(0 < transfer.rate < float("inf") for transfer in transfers):
         raise _FailedTestError(error or "a rate of 0 (if -f rounded it, use a smaller unit)")
     return transfers
 

@@ -28,9 +28,9 @@ class SettingsError(InputError, ValidationError):
 
     @classmethod
     def _build(cls, title: str, problems: list[Any], message: str) -> SettingsError:
-        for one in problems:
-            if "url" not in one:  # Pydantic can rebuild only its own, documented error types by name.
-                one["type"] = PydanticCustomError(one["type"], one["msg"], one.get("ctx"))
+        for problem in problems:
+            if "url" not in problem:  # Pydantic can rebuild only its own, documented error types by name.
+                problem["type"] = PydanticCustomError(problem["type"], problem["msg"], problem.get("ctx"))
         converted: SettingsError = cls.from_exception_data(title, problems)
         converted.args = (redact(message),)
         return converted

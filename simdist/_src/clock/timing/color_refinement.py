@@ -35,7 +35,7 @@ def refine_until_stable(initial: Mapping[str, Colors], edges: Sequence[Edges]) -
     """Return the coarsest equitable colors of each set of nodes that keep the ``initial`` colors apart."""
     colors = dict(initial)
     count = 0
-    while count < (count := sum(len(np.unique(own)) for own in colors.values())):
+    while count < (count := sum(len(np.unique(labels)) for labels in colors.values())):
         for source, sources, target, targets, labels in edges:
             neighbors = colors[source][sources]
             colors[target] = absorb(colors[target], targets, neighbors if labels is None else refine(labels, neighbors))

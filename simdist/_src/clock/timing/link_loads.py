@@ -67,7 +67,7 @@ class LinkLoads:
     def accumulate(self, link: int) -> Floats:
         """Return the bytes that a link has been given by the end of each step: [steps]."""
         if link not in self._by_link:
-            shares = [own.get(link, 0.0) for own in self._shares]
+            shares = [share.get(link, 0.0) for share in self._shares]
             sizes = [sum(size * shares[kind] for kind, size in payloads.items()) for payloads in self._payloads]
             self._by_link[link] = np.cumsum(np.array(sizes, dtype=np.float64)[self._order])
         return self._by_link[link]
@@ -89,7 +89,9 @@ class LinkLoads:
             return shares
         # An entry that is divided among buckets names only the algorithm of its largest part.
         choices = self._choices[entry.op, entry.axis, entry.root, entry.workers]
-        others = [self._route_collective(entry, one, size) for one in choices for size in (even, entry.payload_bytes)]
+        others = [
+            self._route_collective(entry, option, size) for option in choices for size in (even, entry.payload_bytes)
+        ]
         return {link: min(other.get(link, 0.0) for other in others) for link in shares}
 
     def _route_collective(self, entry: LedgerEntry, plans: _Plans, payload: int) -> dict[int, float]:

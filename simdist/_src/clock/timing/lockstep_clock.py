@@ -79,7 +79,9 @@ class LockstepClock:
         """The clock's state as plain data; equal states give equal times for later steps."""
         lag = None if self._lag is None else list(self._lag)
         state = {"start": self._start, "now": self._now, "lag": lag, "number": self._number}
-        return {**state, "in_flight": [list(one.start) for one in self._in_flight]} if self._in_flight else state
+        return (
+            {**state, "in_flight": [list(transfer.start) for transfer in self._in_flight]} if self._in_flight else state
+        )
 
     def change_mesh(self, simulator: StepSimulator) -> None:
         """Switch to the ``simulator`` of a new device mesh. Its workers start together, with no pending collectives."""

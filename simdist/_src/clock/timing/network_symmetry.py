@@ -51,7 +51,7 @@ class ChannelKind(NamedTuple):
     @classmethod
     def from_tables(cls, members: Index, tables: Sequence[MessageTable]) -> ChannelKind:
         """Describe channels that each run the collectives in ``tables``."""
-        connections = np.unique(np.concatenate([np.empty(0, dtype=np.intp), *(one.connections for one in tables)]))
+        connections = np.unique(np.concatenate([np.empty(0, dtype=np.intp), *(table.connections for table in tables)]))
         colors = np.zeros(len(connections), dtype=np.uint64)
         for table in tables:
             messages = refine(table.round.astype(np.uint64), table.size.astype(np.uint64))

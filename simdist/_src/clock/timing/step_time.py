@@ -313,7 +313,7 @@ class StepSimulator:
             # the delays between replicas lets the step hit the cache; they are added back afterwards.
             delays = np.reshape(lag, (-1, self._replica_size)).min(axis=1).repeat(self._replica_size)
             if longest := float(delays.max()):
-                within = tuple(_round_lag(own, longest) for own in (np.array(lag) - delays).tolist())
+                within = tuple(_round_lag(lags, longest) for lags in (np.array(lag) - delays).tolist())
                 timing = delay_workers(self._simulate(step, within, number, clock, ()), delays)
                 self._timings[key] = timing
         if timing is None:

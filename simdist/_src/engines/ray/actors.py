@@ -248,7 +248,7 @@ class ActorGroup:
 
     def print_notices(self) -> None:
         """Print the actors' messages for the user, without repeats."""
-        for text in dict.fromkeys(text for own in self.call("take_notices") for text in own):
+        for text in dict.fromkeys(text for notices in self.call("take_notices") for text in notices):
             print_notice(text)
 
     def describe_nodes(self) -> list[NodeInfo]:

@@ -164,7 +164,7 @@ class _Pickler(_CloudPickler):  # type: ignore[misc] # its base has no types
         if id(value) in self._anchors:
             return "anchor", self._anchors[id(value)]
         if isinstance(value, Path):
-            folder = next((one for one in (value, *value.parents) if one in self._folders), None)
+            folder = next((folder for folder in (value, *value.parents) if folder in self._folders), None)
             return None if folder is None else ("path", self._folders[folder], str(value.relative_to(folder)))
         if kind.__eq__ is object.__eq__ and is_dataclass(kind):
             self.by_identity[id(value)] = value

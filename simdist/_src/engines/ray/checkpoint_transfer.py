@@ -121,7 +121,7 @@ class CheckpointActor(Actor):
             sources: list[Any] = [received, block.contents]
             return replace(block, contents=ChainMap(*sources))
 
-        archives = [add_received(one) if isinstance(one, StoredBlock) else ray.get(one) for one in blocks]
+        archives = [add_received(block) if isinstance(block, StoredBlock) else ray.get(block) for block in blocks]
         return self.restore(archives, *arguments)
 
 
@@ -223,7 +223,7 @@ def _relay_missing(group: ActorGroup, files: Sequence[Sequence[tuple[StoredBlock
     """Send each actor those of its ``files`` that it cannot read itself."""
     import ray
 
-    owners = {block.folder / name: block for own in files for block, names in own for name in names}
+    owners = {block.folder / name: block for file in files for block, names in file for name in names}
     if not owners:
         return
     with mark_folder(next(iter(owners)).parent) as marker:

@@ -77,7 +77,7 @@ def ask_each_node[T](function: Callable[[], T]) -> list[T]:
     addresses = submit_to_each_node(function)
     missing = wait_for_start([*addresses], Wait(lambda: "Ray to start a process on each node"))
     answers = []
-    for reference in (one for one in addresses if one not in missing):
+    for reference in (known for known in addresses if known not in missing):
         with suppress(ray.exceptions.RayError):
             answers.append(ray.get(reference))
     return answers

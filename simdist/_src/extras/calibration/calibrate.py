@@ -71,7 +71,7 @@ def calibrate_files(
     if not (transfers or pings or tables):
         raise InputError(f"got nothing to fit ({notes[0]}); expected a run of one of these collectives")
     parts = _fit(transfers, pings, tables, known)
-    comparisons = tuple(one for part in parts for one in part.comparisons)
+    comparisons = tuple(comparison for part in parts for comparison in part.comparisons)
     notes += [note for part in parts for note in part.notes]
     result = Calibration(parts[-1].settings, comparisons, tuple(dict.fromkeys(notes)))
     if out is not None:

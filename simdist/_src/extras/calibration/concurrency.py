@@ -34,22 +34,24 @@ def merge_concurrent(transfers: Sequence[Transfer], notes: list[str]) -> list[Tr
     merged = []
     for (source, target, *_), group in directions.items():
         batches = [(batch, "their times overlap") for batch in _find_overlaps(group)]
-        untimed = [one for one in group if one.process.start is None]
-        titled = [one for one in untimed if one.process.label]
-        alike = len({one.streams for one in titled}) == 1
-        if alike and len({one.process.label for one in titled}) >= len(_group_ports(titled)) > 1:
+        untimed = [transfer for transfer in group if transfer.process.start is None]
+        titled = [transfer for transfer in untimed if transfer.process.label]
+        alike = len({transfer.streams for transfer in titled}) == 1
+        if alike and len({transfer.process.label for transfer in titled}) >= len(_group_ports(titled)) > 1:
             batches.append((titled, "each has its own label and port"))
-            untimed = [one for one in untimed if not one.process.label]
+            untimed = [transfer for transfer in untimed if not transfer.process.label]
         merged += untimed
         if len(ports := _group_ports(untimed)) > 1:
-            total = format_rate(round_significant(sum(statistics.median(one.rate for one in own) for own in ports)))
+            total = format_rate(
+                round_significant(sum(statistics.median(transfer.rate for transfer in port) for port in ports))
+            )
             notes.append(
                 f"{source} to {target}: tests on {len(ports)} ports have no start times and count as repeats. If they "
                 f"ran at the same time, the link carried their sum, {total}: record them with --json (iperf 2: -y C)"
             )
         for batch, reason in batches:
             for row in zip_longest(*_group_ports(batch)):
-                together = [one for one in row if one is not None]
+                together = [transfer for transfer in row if transfer is not None]
                 merged.append(_add(together))
                 if len(together) > 1:
                     notes.append(f"{source} to {target}: {len(together)} concurrent tests are summed, because {reason}")
@@ -65,7 +67,7 @@ def _find_overlaps(transfers: Sequence[Transfer]) -> Iterator[list[Transfer]]:
     """Partition the transfers that have a start time into batches that certainly share a moment."""
     batch: list[Transfer] = []
     end = 0.0
-    timed = [(one.process.start, one) for one in transfers if one.process.start is not None]
+    timed = [(transfer.process.start, transfer) for transfer in transfers if transfer.process.start is not None]
     for start, one in sorted(timed, key=lambda pair: pair[0]):
         if batch and start + _CLOCK_ERROR > end:
             yield batch
@@ -79,7 +81,7 @@ def _add(transfers: Sequence[Transfer]) -> Transfer:
     """Sum the rates while all transfers ran, because each may be faster before and after."""
     if len(transfers) == 1:
         return transfers[0]
-    starts = [one.process.start or 0.0 for one in transfers]
+    starts = [transfer.process.start or 0.0 for transfer in transfers]
     ends = [start + one.process.seconds for start, one in zip(starts, transfers, strict=True)]
     first, last, span, rate = max(starts), min(ends), max(ends) - min(starts), 0.0
     for start, one in zip(starts, transfers, strict=True):
@@ -88,5 +90,8 @@ def _add(transfers: Sequence[Transfer]) -> Transfer:
             rate += one.rate * shared / average_rate(one.intervals)
         else:  # Spread its data over the whole batch, which gives a lower bound.
             rate += one.rate * (one.process.seconds / span if span > one.process.seconds + 1.5 else 1)
-    streams, received = sum(one.streams for one in transfers), all(one.received for one in transfers)
+    streams, received = (
+        sum(transfer.streams for transfer in transfers),
+        all(transfer.received for transfer in transfers),
+    )
     return replace(transfers[0], streams=streams, rate=rate, received=received, intervals=())

@@ -123,7 +123,7 @@ def _is_connection_limited(test: _Test, back: Sequence[_Test], round_trip: float
     Args:
         back: the opposite direction's tests by increasing rate. The last has more streams than ``test``.
     """
-    if peers := [one for one in back if one.streams <= test.streams]:
+    if peers := [transfer for transfer in back if transfer.streams <= test.streams]:
         # The directions must differ by less than what more streams gained.
         return test.stream_rate / peers[-1].stream_rate >= max(_DIFFERENT, peers[-1].rate / back[-1].rate)
     # Equal rates per stream could be chance, unless they amount to a usual window.
@@ -133,24 +133,28 @@ def _is_connection_limited(test: _Test, back: Sequence[_Test], round_trip: float
 
 def _group_transfers(transfers: Sequence[Transfer], notes: list[str]) -> list[_Test]:
     """Merge concurrent and then repeated tests, preferring TCP to UDP and the receiver's rate to the sender's."""
-    usable = [one for one in transfers if one.protocol != "UDP"]
+    usable = [transfer for transfer in transfers if transfer.protocol != "UDP"]
     if transfers and not usable:
         low, high = _DEFAULT_UDP_RATES
-        usable = [one for one in transfers if one.lost > 0.01 or not low <= one.rate / one.streams <= high]
+        usable = [
+            transfer
+            for transfer in transfers
+            if transfer.lost > 0.01 or not low <= transfer.rate / transfer.streams <= high
+        ]
         if not usable:
             raise InputError(
                 "got only UDP tests at iperf3's default of 1 Mbit/s, which do not measure the link; expected a TCP "
                 "test, or -u with a -b above the link's rate"
             )
-        if all(one.lost <= 0.01 for one in usable):
+        if all(transfer.lost <= 0.01 for transfer in usable):
             notes.append("the UDP test lost almost nothing, so the link may be faster than the rate set with -b")
     elif len(usable) < len(transfers):
         notes.append("UDP tests are not used, because there is a TCP test")
     groups = group_by(merge_concurrent(usable, notes), lambda one: (one.source, one.target, one.protocol, one.streams))
     tests = []
     for key, group in groups.items():
-        received = [one for one in group if one.received]
-        tests.append(_Test(*key, statistics.median(one.rate for one in received or group)))
+        received = [transfer for transfer in group if transfer.received]
+        tests.append(_Test(*key, statistics.median(transfer.rate for transfer in received or group)))
         if not received:
             notes.append(f"{tests[-1]}: only the sender's rate is known, which also counts buffered data")
     return tests

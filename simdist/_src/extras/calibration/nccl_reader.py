@@ -168,25 +168,25 @@ def _format_json(document: dict[str, Any], where: str) -> str:
     """Return the table that nccl-tests prints beside a JSON report."""
     try:
         config, ranks = document["config"], {}
-        for one in config.get("devices") or document["devices"]:
+        for gpu in config.get("devices") or document["devices"]:
             # The report lists only the first GPU of each process.
             count = config.get("nthreads", 1) * config.get("ngpus", 1)
             if not 0 < count <= _MAX_PROCESS_GPUS:
                 raise ValueError(f"{count} GPUs per process")
-            for offset in range(count - one["rank"] % count):
-                ranks[one["rank"] + offset] = (
-                    f"Group {one.get('group', 0)} on {one['hostname']} device {one['device'] + offset} "
-                    f"[{one['device_hex']}] {one['device_info']}"
+            for offset in range(count - gpu["rank"] % count):
+                ranks[gpu["rank"] + offset] = (
+                    f"Group {gpu.get('group', 0)} on {gpu['hostname']} device {gpu['device'] + offset} "
+                    f"[{gpu['device_hex']}] {gpu['device_info']}"
                 )
         program = Path((document.get("args") or ["unknown"])[0]).name
         lines = ["", f"# Collective test starting: {program}", "# nThread 1 nGpus 1"]
         lines += [f"# Rank {rank} {rest}" for rank, rest in ranks.items()]
         for row in document["results"]:
             lines.append(" ".join(str(row.get(key, "")) for key in ("size", "count", "type", "redop", "root")))
-            for one in filter(None, (row.get("out_of_place"), row.get("in_place"))):
-                algorithm, bus = float(one["alg_bw"]), float(one["bus_bw"])
-                time = float(one["time"]) if "time" in one else algorithm and row["size"] / algorithm / 1e3
-                lines[-1] += f" {time:f} {algorithm:f} {bus:f} {'N/A' if one.get('nwrong') is None else 0}"
+            for placement in filter(None, (row.get("out_of_place"), row.get("in_place"))):
+                algorithm, bus = float(placement["alg_bw"]), float(placement["bus_bw"])
+                time = float(placement["time"]) if "time" in placement else algorithm and row["size"] / algorithm / 1e3
+                lines[-1] += f" {time:f} {algorithm:f} {bus:f} {'N/A' if placement.get('nwrong') is None else 0}"
         if "out_of_bounds" not in document and any(errors := document.get("errors", [])):
             return "\n".join([*lines, f"NCCL failure {' '.join(errors)}\n"])
         wrong = document.get("out_of_bounds", {}).get("count")
@@ -253,7 +253,7 @@ def _parse_rows(text: str, where: str, notes: list[str]) -> list[_Row]:
         notes.append(f"{where}: with cputime, times follow from algbw, and rows below {_MIN_ALGBW} GB/s are not used")
     unit = 1e-3 if re.search(r"# +bytes +N +type", text) else 1e-6  # The first versions print milliseconds.
     starts, rows = list(_ROW.finditer(text)), []
-    for start, end in zip(starts, [*(one.start() for one in starts[1:]), len(text)], strict=False):
+    for start, end in zip(starts, [*(match.start() for match in starts[1:]), len(text)], strict=False):
         size, count, rest = int(start[1]), int(start[2]), text[start.end() : end]
         if size == 0 or count == 0:
             continue

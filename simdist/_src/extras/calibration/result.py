@@ -58,14 +58,14 @@ class Calibration:
     @property
     def median_error(self) -> float:
         """The median absolute relative error on the measurements, which were also used for the fit."""
-        return statistics.median(abs(one.error) for one in self.comparisons)
+        return statistics.median(abs(comparison.error) for comparison in self.comparisons)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the result as plain data."""
         return {
             "settings": dict(self.settings),
             "median_error": self.median_error,
-            "comparisons": [{**asdict(one), "error": one.error} for one in self.comparisons],
+            "comparisons": [{**asdict(comparison), "error": comparison.error} for comparison in self.comparisons],
             "notes": list(self.notes),
         }
 

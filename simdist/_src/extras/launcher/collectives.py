@@ -89,7 +89,7 @@ def compute_outputs(calls: Sequence[Call], inputs: Sequence[Tensor], seed: int, 
     """
     call, size = calls[0], len(calls)
     op, root = call.op, call.peer or 0
-    if any(one.has_unequal_parts for one in calls):
+    if any(call.has_unequal_parts for call in calls):
         inputs = [
             x if one.codec is None else transcode_parts(one.codec, x.split(list(one.inputs)), seed, rank, number)
             for rank, one, x in zip(call.members, calls, inputs, strict=True)
@@ -109,7 +109,7 @@ def compute_outputs(calls: Sequence[Call], inputs: Sequence[Tensor], seed: int, 
         whole = inputs[root].clone() if op in ("broadcast", "scatter") else reduce_inputs(inputs, call.detail)
     if op in ("reduce_scatter", "scatter"):
         return list(whole.split(list(calls[root].inputs)))
-    return [whole if one.outputs else None for one in calls]
+    return [whole if call.outputs else None for call in calls]
 
 
 def reduce_inputs(inputs: Sequence[Tensor], reduction: str) -> Tensor:

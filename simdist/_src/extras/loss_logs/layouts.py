@@ -123,7 +123,9 @@ def split_count(text: str) -> tuple[int, int | None] | None:
 
 def find_text_layout(text: str) -> LogLayout | None:
     """Return the layout of a printed log without terminal colors, or None if it is unknown."""
-    return next((one for one in LAYOUTS if any(re.search(line, text, re.MULTILINE) for line in one.lines)), None)
+    return next(
+        (layout for layout in LAYOUTS if any(re.search(line, text, re.MULTILINE) for line in layout.lines)), None
+    )
 
 
 def find_table_layout(names: Sequence[str]) -> LogLayout | None:

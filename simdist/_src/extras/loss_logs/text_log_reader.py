@@ -57,12 +57,12 @@ def parse_known_log(text: str, path: Path) -> LossTable | None:
     lines = text.split("\n")
     matches = _match_layout(lines, layout)
     notes = [*_note_cut_line(lines, matches), *_separate_splits(matches)]
-    rows = {one.number: one.row for one in matches}
+    rows = {hit.number: hit.row for hit in matches}
     origin = "'step'"
     if layout is TRAINER:
         steps, origin, assumptions = find_trainer_steps(lines, rows, str(path))
         notes += assumptions
-        matches = [one for one in matches if one.number in steps]
+        matches = [hit for hit in matches if hit.number in steps]
         for number, step in steps.items():
             rows[number]["step"] = str(step)
     indexed = [row for row in rows.values() if "index" in row]
@@ -105,13 +105,13 @@ def parse_loss_log(text: str, path: Path, pattern: str) -> LossTable:
             row["val_loss"] = row.pop("loss")
     notes += _separate_splits(matches)
     step = "step" if "step" in groups else "iter"
-    counted = [(one.match.string, found[0]) for one in matches if (found := split_count(one.row.get(step, "")))]
+    counted = [(hit.match.string, found[0]) for hit in matches if (found := split_count(hit.row.get(step, "")))]
     if slower := find_slower_counter([line for line, _ in counted], [count for _, count in counted]):
         notes.append(
             f"the pattern's step advances by {slower[1]:,} for each {slower[0]!r} in the same lines, as if it counted "
             f"micro-batches; if it does, use {_advise(lines)}"
         )
-    label = next((_read_label(one.match, groups[step]) for one in matches if step in one.row), None)
+    label = next((_read_label(hit.match, groups[step]) for hit in matches if step in hit.row), None)
     return replace(_tabulate(lines, _fill_positions(matches, axes), path, notes, _advise), step_label=label)
 
 
@@ -193,7 +193,7 @@ def _add_non_finite(lines: Sequence[str], matches: Sequence[_Match], groups: Map
     """Return the matches with those of lines whose NaN or inf the pattern would read if it were a finite loss."""
     regex = matches[0].match.re
     # The log's own numbers have the format that the pattern expects.
-    examples = {name: x for one in matches for name, x in one.row.items() if is_loss(name) and x[-1:].isdigit()}
+    examples = {name: x for hit in matches for name, x in hit.row.items() if is_loss(name) and x[-1:].isdigit()}
     added: dict[int, list[_Match]] = {}
     for number, line in enumerate(lines, start=1):
         for example in examples.values() if _NOT_FINITE.search(line) else ():
@@ -202,9 +202,9 @@ def _add_non_finite(lines: Sequence[str], matches: Sequence[_Match], groups: Map
                 _Match(number, match, {x: replaced.get(match.span(i), match[i]) for x, i in groups.items() if match[i]})
                 for match in regex.finditer(finite)
             ]
-            if any(one.match.span(groups[name]) in replaced for one in found for name in examples):
-                added[number] = [one._replace(row={x: y.rstrip(".,;") for x, y in one.row.items()}) for one in found]
-    kept = (one for one in matches if one.number not in added)
+            if any(hit.match.span(groups[name]) in replaced for hit in found for name in examples):
+                added[number] = [hit._replace(row={x: y.rstrip(".,;") for x, y in hit.row.items()}) for hit in found]
+    kept = (hit for hit in matches if hit.number not in added)
     return sorted(chain(kept, *added.values()), key=lambda one: one.number)
 
 
@@ -223,14 +223,14 @@ def _note_cut_line(lines: Sequence[str], matches: Sequence[_Match]) -> list[str]
     if number < len(lines) or match.end() < len(match.string) or not row:
         return []
     name = list(row)[-1]
-    return note_cut_number([one.row[name] for one in matches if name in one.row])
+    return note_cut_number([hit.row[name] for hit in matches if name in hit.row])
 
 
 def _separate_splits(matches: Sequence[_Match]) -> list[str]:
     """Move the losses of lines that the log labels as another split to that split's column, and return notes."""
     notes = []
     for name, own in _SPLITS.items():
-        found = [(one, _find_split(one.match, name) or own) for one in matches if name in one.row]
+        found = [(hit, _find_split(hit.match, name) or own) for hit in matches if name in hit.row]
         # If no line has the group's own split, the label is the user's choice.
         if all(split != own for _, split in found):
             continue
@@ -258,11 +258,11 @@ def _fill_positions(matches: Sequence[_Match], axes: Sequence[str]) -> list[_Mat
     """Give each row without a position that of the row before it, and drop those that precede all training."""
     position: dict[str, str] = {}
     placed = []
-    for one in matches:
-        position = {name: one.row[name] for name in axes if name in one.row} or position
-        one.row.update(position)
+    for hit in matches:
+        position = {name: hit.row[name] for name in axes if name in hit.row} or position
+        hit.row.update(position)
         if position:
-            placed.append(one)
+            placed.append(hit)
     return placed or list(matches)
 
 
@@ -278,10 +278,10 @@ def _tabulate(
     Raises:
         InputError: if the run diverges in a later line, whose step is unknown.
     """
-    numbers = [one.number for one in matches]
-    table = tabulate_records([one.row for one in matches], str(path), lambda row: f"{path}, line {numbers[row]}")
+    numbers = [hit.number for hit in matches]
+    table = tabulate_records([hit.row for hit in matches], str(path), lambda row: f"{path}, line {numbers[row]}")
     losses = set(filter(is_loss, table.names)) or set(table.names)
-    read = {one.number for one in matches if not losses.isdisjoint(one.row)}
+    read = {hit.number for hit in matches if not losses.isdisjoint(hit.row)}
     unread = [number for number, line in enumerate(lines, start=1) if number not in read and _ANY_LOSS.search(line)]
     if losses <= {"loss", "train_loss"}:
         for number in unread:

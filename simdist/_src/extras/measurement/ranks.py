@@ -262,9 +262,11 @@ def _combine_phases(
     scenario: Scenario, profiles: Sequence[Mapping[str, float]], combine: Callable[[list[float]], float]
 ) -> dict[str, float]:
     """Return the seconds of each phase for all ranks together, which ``combine`` computes from those of each."""
-    phases = {phase: combine([one[phase] for one in profiles]) for phase in profiles[0]}
+    phases = {phase: combine([profile[phase] for profile in profiles]) for phase in profiles[0]}
     # No rank waits for another between overlapped phases.
-    return _scale(phases, combine([sum(one.values()) for one in profiles])) if sends_buckets(scenario) else phases
+    return (
+        _scale(phases, combine([sum(profile.values()) for profile in profiles])) if sends_buckets(scenario) else phases
+    )
 
 
 def _scale(phases: Mapping[str, float], total: float) -> dict[str, float]:

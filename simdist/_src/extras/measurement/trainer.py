@@ -66,7 +66,7 @@ class Trainer:
             self._optimizer, self._scheduler = build_optimizer(
                 scenario, model.trained, replicas=replicas, roles=roles, find_unused_parameters=has_unused
             )
-        lines = (line.strip() for one in caught for line in str(one.message).splitlines())
+        lines = (line.strip() for warning in caught for line in str(warning.message).splitlines())
         self.notes = [line for line in lines if not (line.startswith(_APPLIED) or line.endswith(":"))]
         if self._is_sharded and scenario.mesh.shards == 1 < scenario.mesh.replicas:
             self.notes.append(f"its wrapper, FSDP2 on one shard, because DDP cannot cast parameters to {param_dtype}")

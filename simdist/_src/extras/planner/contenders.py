@@ -81,16 +81,20 @@ def choose_contenders(
     def shorten(setting: Setting) -> Setting:
         if setting.knobs.every <= longest:
             return setting
-        return [one for one in setting.family.settings if one.knobs.every <= longest][-1]
+        return [candidate for candidate in setting.family.settings if candidate.knobs.every <= longest][-1]
 
     limit = min(one_site, estimate(ADAMW.settings[0]), _MOST_MULTIPLIER * estimate(fitted[0]))
     favorites = [fitted[0], min(fitted, key=estimate_least)]
-    intervals = [one.knobs.every for one in favorites if estimate_least(one) <= limit]
+    intervals = [candidate.knobs.every for candidate in favorites if estimate_least(candidate) <= limit]
     longest = max([MIN_STEPS // FEW_ROUNDS, *intervals])
     # The most promising setting is trained even if it cannot win here, to show on which link it would.
     promising, *others = sorted(map(shorten, fitted), key=estimate_least)
-    references = [ADAMW.settings[0], MUON.settings[0], *(one for one in fitted if one.family is ORTH_DION)]
-    plausible = [one for one in (shorten(fitted[0]), *others) if estimate_least(one) <= limit]
+    references = [
+        ADAMW.settings[0],
+        MUON.settings[0],
+        *(candidate for candidate in fitted if candidate.family is ORTH_DION),
+    ]
+    plausible = [candidate for candidate in (shorten(fitted[0]), *others) if estimate_least(candidate) <= limit]
     return [*dict.fromkeys([*references, promising, *plausible])][:MAX_CONTENDERS]
 
 
@@ -103,7 +107,7 @@ def list_ladder(setting: Setting, search: FamilySearch) -> list[Setting]:
     index = settings.index(setting)
     ladder = settings[max(0, index - REACH) : index + REACH + 1]
     ladder += search.list_settings(ENCODED[setting.family]) if setting.family in ENCODED else []
-    return [one for one in ladder if search.estimate_days(one) < math.inf]
+    return [candidate for candidate in ladder if search.estimate_days(candidate) < math.inf]
 
 
 def _get_width_and_rates(recipe: Recipe | None) -> tuple[int, Mapping[str, float]]:
@@ -161,12 +165,15 @@ def build_study(
     alone = ranking.one_site if ranking.one_site in ranking.rivals else None
     settings = choose_contenders([*rows], search.estimate_days, alone.plan.count_days(1) if alone else math.inf)
     own = next((row for row in ranking.rivals if row.candidate.label == OWN_METHOD), None)
-    if configured := [one for one in rows if one.family.label == ranking.own_label and one not in settings]:
+    if configured := [row for row in rows if row.family.label == ranking.own_label and row not in settings]:
         settings = [*settings[: MAX_CONTENDERS - 1], *configured]
     settings = settings[: MAX_CONTENDERS - bool(own)]
-    intervals = [*(one.knobs.every for one in settings), getattr(ranking.scenario.schedule, "every", 1) if own else 1]
+    intervals = [
+        *(candidate.knobs.every for candidate in settings),
+        getattr(ranking.scenario.schedule, "every", 1) if own else 1,
+    ]
     neighbors = {setting: list_ladder(setting, search) for setting in settings}
-    cycle = math.lcm(*(one.knobs.every for ladder in neighbors.values() for one in ladder))
+    cycle = math.lcm(*(candidate.knobs.every for ladder in neighbors.values() for candidate in ladder))
     steps = math.ceil(max(recipe.steps if recipe else MIN_STEPS, FEW_ROUNDS * max(intervals)) / cycle) * cycle
     base = describe_toy(cluster, recipe) | {"steps": steps}
     toy = Scenario.from_dict(base)
@@ -176,15 +183,17 @@ def build_study(
     for setting in settings:
         methods[setting.name] = first = describe_toy_method(setting, search.shape, recipe)
         ladders[setting.name] = []
-        for one in neighbors[setting]:
-            overrides = describe_toy_method(one, search.shape, recipe)
-            real = vary_scenario(cluster, search.build_candidate(one).settings)
+        for neighbor in neighbors[setting]:
+            overrides = describe_toy_method(neighbor, search.shape, recipe)
+            real = vary_scenario(cluster, search.build_candidate(neighbor).settings)
             values = _list_planned_values(real, vary_scenario(toy, overrides))
             # The answer keeps the outer optimizer that was measured.
-            planned[one.name] = {key: x for key, x in values.items() if not key.startswith("schedule.outer.")}
+            planned[neighbor.name] = {key: x for key, x in values.items() if not key.startswith("schedule.outer.")}
             changes = {key: overrides.get(key) for key in first | overrides if overrides.get(key) != first.get(key)}
-            step = {"label": one.name, "step_seconds": seconds * search.estimate_days(one)}
-            ladders[setting.name].append(step | {"least_multiplier": get_least_multiplier(one), "changes": changes})
+            step = {"label": neighbor.name, "step_seconds": seconds * search.estimate_days(neighbor)}
+            ladders[setting.name].append(
+                step | {"least_multiplier": get_least_multiplier(neighbor), "changes": changes}
+            )
     study = {"name": base["name"], "base": base, "methods": methods, "seeds": [0], "target": "baseline"}
     study["quick"] = {"seeds": [0]}  # fewer steps would leave too few rounds
     if own:
@@ -205,7 +214,7 @@ def build_study(
     real_size = {"options": [*options], "notes": notes, "tokens": tokens, "given": {**given}, "ladders": ladders}
     fastest = ranking.rivals[0].plan.count_days(1)
     pipelines = (row.plan for row in ranking.rivals if "mesh.stages" in row.candidate.settings and row is not alone)
-    if any(one.count_days(1) <= _MOST_MULTIPLIER * fastest for one in pipelines):
+    if any(pipeline.count_days(1) <= _MOST_MULTIPLIER * fastest for pipeline in pipelines):
         real_size["pipelines"] = [ADAMW.label, MUON.label]
     real_size["parameters"] = ranking.baseline.parameters
     return study | {"scaled_from": real_size | {"methods": planned, "cluster": cluster.to_dict()}}

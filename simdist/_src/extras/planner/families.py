@@ -199,7 +199,9 @@ _LOCAL = (Knobs(4), Knobs(4, bits=4), Knobs(8, bits=4), *(Knobs(every, bits=2) f
 ADAMW = Family("AdamW", _ADAMW, (Knobs(),), _build_encoded, within_replica=(Knobs(),))
 MUON = Family("Muon", _MUON, (Knobs(),), _build_encoded, within_replica=(Knobs(),))
 #: The families that continue a plain optimizer's ladder, by encoding its gradients.
-ENCODED = {one: Family(f"Encoded {one.label}", one.optimizer, _ENCODED, _build_encoded) for one in (ADAMW, MUON)}
+ENCODED = {
+    family: Family(f"Encoded {family.label}", family.optimizer, _ENCODED, _build_encoded) for family in (ADAMW, MUON)
+}
 _RANKS = tuple(Knobs(rank=1 / n) for n in (4, 8, 16))
 ORTH_DION = Family("Orth-Dion", _ORTH_DION, _LOW_RANK, _build_orth_dion, "optimizer.rank_fraction", _RANKS)
 FAMILIES = (

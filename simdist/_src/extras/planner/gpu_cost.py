@@ -62,12 +62,12 @@ def estimate_gpu_cost(scenario: Scenario, gpu: str, simulators: SimulatorCache) 
     memory = _plan_plain_loop(scenario, gpu, {"workload.batch": 1} if has_batch else {}, simulators).memory
     moments = memory.moments[memory.chosen]
     # Each replica has its gradients and its optimizer's temporaries, but they take turns with the activations.
-    shared = [0.0 if one.what == "optimizer" else one.activations + one.working for one in moments]
+    shared = [0.0 if moment.what == "optimizer" else moment.activations + moment.working for moment in moments]
     transient = max(once + replicas * (one.total - once) for one, once in zip(moments, shared, strict=True))
     if scenario.schedule.timeless:
         first_step = scenario.model_copy(update={"steps": 1})
         held = simulators.record(first_step, simulators.get_task(first_step))[1].held
-        state = sum(sum(own.values()) for own in held) * scenario.workers / len(held)
+        state = sum(sum(memory.values()) for memory in held) * scenario.workers / len(held)
     else:  # it has no dry run
         state = scenario.mesh.replicas * sum(memory.held.values())
     return GpuCost(EMULATION_SLOWDOWN * seconds, state + transient)

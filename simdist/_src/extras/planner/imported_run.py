@@ -162,7 +162,7 @@ def _list_limits(scenario: Scenario, recorded: RunEstimate, repetition: Repetiti
     if memory.device is not None and SAFETY_MARGIN * memory.reserved() > memory.device:
         notes.append(f"needs {format_size(memory.reserved())} of memory per worker: {memory.verdict}")
     if repetition.added_steps and (
-        custom := dict.fromkeys(type(one).__name__ for one in list_custom_methods(scenario))
+        custom := dict.fromkeys(type(method).__name__ for method in list_custom_methods(scenario))
     ):
         notes.append(
             f"only {recorded.steps:,} steps of {' and '.join(custom)} were traced; if later steps send other messages, "

@@ -197,8 +197,8 @@ class LayoutSearch:
         max_batch = math.inf
         for layout in list_all_layouts(probe.scenario, self.fixed):
             mode = layout.checkpointing
-            rivals = [*too_slow, *(one for one in found if one.sends_no_more(layout))]
-            if any(one.computes_no_more(layout, is_pipeline) for one in rivals) or mode not in probe.memory.moments:
+            rivals = [*too_slow, *(rival for rival in found if rival.sends_no_more(layout))]
+            if any(rival.computes_no_more(layout, is_pipeline) for rival in rivals) or mode not in probe.memory.moments:
                 continue
             if layout.batch > max_batch or _has_too_many_activations(probe, layout):
                 continue

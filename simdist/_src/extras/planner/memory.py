@@ -372,8 +372,8 @@ def track_stage_memory(
     assert stage is not None
     own = None if footprints is None else [_merge(footprints[part.start : part.stop]) for part in stage.segments]
     # A pipeline does not keep the model's output.
-    own = own and [one._replace(kept=one.kept - one.held, held=0.0) for one in own]
-    saved = sum(one.kept for one in own or ())
+    own = own and [moment._replace(kept=moment.kept - moment.held, held=0.0) for moment in own]
+    saved = sum(moment.kept for moment in own or ())
     # Without further micro-batches, as under GPipe, each backward pass frees one's activations.
     others = stage.in_flight - 1, stage.in_flight - 1 - (job.accumulate == stage.in_flight)
     borrowed = float(sum(prod(param.shape) for param in stage.borrowed))

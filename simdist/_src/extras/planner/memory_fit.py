@@ -277,7 +277,7 @@ def _try_smaller_layouts(
     fitting: list[PassLayout] = []
     for layout in list_smaller_layouts(probe.scenario):
         mode = layout.checkpointing
-        is_slower = any(one.sends_no_more(layout) and one.computes_no_more(layout, False) for one in fitting)
+        is_slower = any(rival.sends_no_more(layout) and rival.computes_no_more(layout, False) for rival in fitting)
         if is_slower or mode not in probe.memory.moments:
             continue
         with rejections.record(estimator.describe(layout)):

@@ -79,8 +79,8 @@ def _select_mixed_precision(scenario: Scenario, given: Collection[str]) -> Scena
     if "precision.param_dtype" in given or scenario.precision.param_dtype is not None:
         return scenario
     compute = scenario.compute
-    peaks = [own.sheet.peaks for own in map(compute.resolve_group, compute.groups)] or [compute.sheet.peaks]
-    dtype = "float16" if any("float16" in one and "bfloat16" not in one for one in peaks) else "bfloat16"
+    peaks = [group.sheet.peaks for group in map(compute.resolve_group, compute.groups)] or [compute.sheet.peaks]
+    dtype = "float16" if any("float16" in rates and "bfloat16" not in rates for rates in peaks) else "bfloat16"
     if dtype == "float16" and not {"wire", "wire.params"} & set(given):
         scenario = override(scenario, {"wire.params": "fp16"})
     if scenario.computes_in == dtype or "precision" not in scenario.schedule.trains:

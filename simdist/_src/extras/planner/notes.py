@@ -51,9 +51,11 @@ def _list_guesses(scenario: Scenario) -> list[str]:
     """Return a note on each GPU whose passes are timed by kernel rates that no measurement supports."""
     compute = scenario.compute
     notes = []
-    for own in map(compute.resolve_group, compute.groups) if compute.groups else [compute]:
-        if is_estimated(own) and own.sheet.kernels is not None and own.sheet.kernels.is_guess:
-            notes.append(f"the kernel rates of {own.device} are a {own.sheet.kernels.source}; this widens the range")
+    for group in map(compute.resolve_group, compute.groups) if compute.groups else [compute]:
+        if is_estimated(group) and group.sheet.kernels is not None and group.sheet.kernels.is_guess:
+            notes.append(
+                f"the kernel rates of {group.device} are a {group.sheet.kernels.source}; this widens the range"
+            )
     return list(dict.fromkeys(notes))
 
 
@@ -66,5 +68,5 @@ def list_baseline_notes(baseline: RunEstimate, others: Sequence[RunEstimate]) ->
     unused = set(filter(None, map(parse_unused_key, notes)))
     if unused:
         notes = list_plan_notes([baseline, *others], only=unused)[0]
-    startups = (one.startup.describe(one.scenario.workers) for one in others if one.startup is not None)
+    startups = (plan.startup.describe(plan.scenario.workers) for plan in others if plan.startup is not None)
     return [*notes, *(f"as configured, {startup}" for startup in startups)]

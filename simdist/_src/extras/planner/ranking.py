@@ -172,14 +172,14 @@ class Ranking:
     @property
     def rivals(self) -> list[RankedMethod]:
         """The rows that compete: those that fit in memory."""
-        return [one for one in self.methods if one.plan.memory.fits()]
+        return [row for row in self.methods if row.plan.memory.fits()]
 
     @property
     def shown(self) -> list[RankedMethod]:
         """The rivals that every reader looks for, and the fastest of the others, up to :data:`SHOWN_ROWS` in all."""
         kept = (OWN_METHOD, ONE_SITE, ADAMW.label, ORTH_DION.label, self.own_label)
-        labels = sorted((one.candidate.label for one in self.rivals), key=lambda label: label not in kept)
-        return [one for one in self.rivals if one.candidate.label in labels[:SHOWN_ROWS]]
+        labels = sorted((row.candidate.label for row in self.rivals), key=lambda label: label not in kept)
+        return [row for row in self.rivals if row.candidate.label in labels[:SHOWN_ROWS]]
 
     @property
     def one_site(self) -> RankedMethod | None:
@@ -199,7 +199,7 @@ class Ranking:
     def tied(self) -> tuple[RankedMethod, ...]:
         """The first method, and the others that fit and may be as fast within the ranges of their step times."""
         leader, *others = self.rivals or self.methods[:1]
-        return leader, *(one for one in others if could_tie(leader.plan, one.plan))
+        return leader, *(row for row in others if could_tie(leader.plan, row.plan))
 
     def to_dict(self, tokens: float | None = None) -> dict[str, Any]:
         """Return the ranking as plain data, with the days that ``tokens`` take."""

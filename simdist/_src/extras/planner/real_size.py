@@ -167,17 +167,17 @@ def compare_plans(
             f"With --set compute.tf32=true, {quote_label(reversal.method)} is the fastest on this link, by "
             f"{reversal.speedup:.3g}×. The time of a low-rank update on a GPU is not validated."
         )
-    shared = list_baseline_notes(baseline, [one for one in plans.values() if one.startup is None])
+    shared = list_baseline_notes(baseline, [plan for plan in plans.values() if plan.startup is None])
     notes += shared
     planned = {label: plans[label] for label in methods if label in plans}
-    for note in dict.fromkeys(note for one in planned.values() for note in one.notes if note not in shared):
+    for note in dict.fromkeys(note for estimate in planned.values() for note in estimate.notes if note not in shared):
         notes.append(f"{'; '.join(label for label, one in planned.items() if note in one.notes)}: {note}")
     for label, estimate in planned.items():
         if estimate.startup is not None:
             notes.append(f"{label}: the times leave out a start-up of {len(estimate.startup.ends):,} steps.")
     unit = baseline.counted[1]
     sizes = f"{format_count(baseline.parameters)} parameters, {baseline.global_batch:,} {unit} per step"
-    meshes = dict.fromkeys(str(one.scenario.mesh.shape) for one in planned.values())
+    meshes = dict.fromkeys(str(plan.scenario.mesh.shape) for plan in planned.values())
     setup = {
         "Model": f"{name_model(base)}, {sizes}",
         "GPUs": f"{' or '.join(meshes) or base.mesh.shape}, {describe_devices(base, ' at')}",

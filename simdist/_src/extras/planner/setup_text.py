@@ -49,7 +49,7 @@ def describe_devices(scenario: Scenario, separator: str) -> str:
     """Name each distinct device, followed by its software or by ``separator`` and its MFU."""
     compute = scenario.compute
     distinct = list(map(compute.resolve_group, compute.groups)) or [compute]
-    return " and ".join(dict.fromkeys(_describe_device(own, separator) for own in distinct))
+    return " and ".join(dict.fromkeys(_describe_device(group, separator) for group in distinct))
 
 
 def _describe_device(compute: ComputeSettings, separator: str) -> str:

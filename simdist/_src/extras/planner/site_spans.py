@@ -106,7 +106,7 @@ def _divide_sites(sites: int, spans: Mapping[str, int]) -> dict[str, int]:
     ({'replicas': 4, 'shards': 2}, {'replicas': 3})
     """
     divisors = [count for count in range(2, sites + 1) if sites % count == 0]
-    options = [one for one in itertools.product(divisors, repeat=len(spans)) if math.prod(one) == sites]
+    options = [sizes for sizes in itertools.product(divisors, repeat=len(spans)) if math.prod(sizes) == sites]
     if not options:
         return _divide_sites(sites, dict([*spans.items()][:-1]))
     # The outer axes come first, because losses depend most on the number of replicas.

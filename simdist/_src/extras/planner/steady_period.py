@@ -102,10 +102,10 @@ class SteadyPeriodPlanner:
             self._rounds = StepPattern(schedule.cycle_on(scenario.mesh.shape))
         self._patterns = [MethodPattern(schedule, self._rounds), *list_method_patterns(scenario, job, self._rounds)]
         # A user's class within a built-in one, such as an auxiliary optimizer, has no entry of its own yet.
-        listed = {type(one.part) for one in self._patterns}
+        listed = {type(entry.part) for entry in self._patterns}
         inner = [part for part in list_custom_methods(scenario) if type(part) not in listed]
         self._patterns += [MethodPattern(part, getattr(part, "step_pattern", StepPattern())) for part in inner]
-        self._custom = [one for one in self._patterns if not is_built_in(one.part)]
+        self._custom = [entry for entry in self._patterns if not is_built_in(entry.part)]
         self._least_steps = schedule.count_planned_steps(scenario.mesh.shape, scenario.accumulate)
 
     def record(self) -> StepEstimates:
@@ -123,7 +123,7 @@ class SteadyPeriodPlanner:
         last = skipped + length + ending
         # The steps of a built-in schedule without a period are only a sample, and leave nothing in flight.
         is_sample = (self._is_endless or self._declared.random) and is_built_in(self._scenario.schedule)
-        if last == self._least_steps and all(one.pattern == StepPattern() for one in self._patterns[1:]):
+        if last == self._least_steps and all(entry.pattern == StepPattern() for entry in self._patterns[1:]):
             estimates = self._make_run(last)[1](None)
             recording = estimates.recording if is_sample else estimates.recording.select_cycle(range(1, last + 1))
             return estimates._replace(recording=recording, notes=(*estimates.notes, *notes))
@@ -185,10 +185,10 @@ class SteadyPeriodPlanner:
         """Trace a user's classes beyond what they declare, add the pattern that they follow, and return the notes."""
         custom = self._custom
         notes = [
-            f"{type(one.part).__name__} has a period of {one.pattern.period:,} steps, of which only the first and last "
-            "are assumed to differ from the others; set steps to trace them all"
-            for one in custom
-            if one.pattern.period > MAX_CUSTOM_PHASES and one.part is not self._scenario.schedule
+            f"{type(entry.part).__name__} has a period of {entry.pattern.period:,} steps, of which only the first "
+            "and last are assumed to differ from the others; set steps to trace them all"
+            for entry in custom
+            if entry.pattern.period > MAX_CUSTOM_PHASES and entry.part is not self._scenario.schedule
         ]
         if not custom or self._is_endless or self._declared.random or combine_patterns(self._patterns).random:
             return notes
@@ -206,7 +206,7 @@ class SteadyPeriodPlanner:
         if found == StepPattern(length, first):
             return notes
         self._patterns.append(MethodPattern(custom[0].part, found))
-        if any(one.pattern == StepPattern() for one in custom) or found.period > length or found.startup > 1:
+        if any(entry.pattern == StepPattern() for entry in custom) or found.period > length or found.startup > 1:
             notes.append(
                 f"the first {len(self._observation.keys):,} steps of {self._name_custom_classes()} follow "
                 f"StepPattern(period={found.period}, startup={found.startup}), which the plan assumes for the whole "
@@ -215,7 +215,7 @@ class SteadyPeriodPlanner:
         return notes
 
     def _name_custom_classes(self) -> str:
-        return " and ".join(dict.fromkeys(type(one.part).__name__ for one in self._custom))
+        return " and ".join(dict.fromkeys(type(entry.part).__name__ for entry in self._custom))
 
     def _count_affordable_steps(self) -> int:
         scenario = self._scenario
@@ -226,10 +226,10 @@ class SteadyPeriodPlanner:
     def _observe(self, first: int, length: int) -> Observation:
         """Return the pattern of the first steps, given the declared start-up and period."""
         schedule = self._scenario.schedule
-        watched = [one for one in self._custom if one.pattern == StepPattern() and one.part is not schedule]
-        checked = max([length, *(max(CUSTOM_CHECKED_STEPS, _CHECKED_ROUNDS * one.every) for one in watched)])
+        watched = [entry for entry in self._custom if entry.pattern == StepPattern() and entry.part is not schedule]
+        checked = max([length, *(max(CUSTOM_CHECKED_STEPS, _CHECKED_ROUNDS * entry.every) for entry in watched)])
         distinct = StepPattern(startup=CUSTOM_CHECKED_STEPS)
-        patterns = [one._replace(pattern=distinct) if one in watched else one for one in self._patterns]
+        patterns = [entry._replace(pattern=distinct) if entry in watched else entry for entry in self._patterns]
         if not is_built_in(schedule):  # its cycle does not say whether all rounds are alike
             checked = max(checked, CUSTOM_CHECKED_STEPS, (_CHECKED_PERIODS - 1) * length)
             patterns += [MethodPattern(schedule, distinct), MethodPattern(schedule, distinct, self._rounds.period)]
@@ -250,7 +250,9 @@ class SteadyPeriodPlanner:
     def _probe_later_steps(self, observation: Observation) -> None:
         """Raise InputError if a sample of steps after the observed ones sends other bytes than their pattern gives."""
         seen = len(observation.keys)
-        settings = [(value, one) for one in self._custom for value in vars(one.part).values() if type(value) is int]
+        settings = [
+            (value, entry) for entry in self._custom for value in vars(entry.part).values() if type(value) is int
+        ]
         marks = {*_PROBED_STEPS, *(value * unit for value, one in settings for unit in (1, one.every))}
         limit = min(_MAX_PROBED_STEP, self._count_affordable_steps())
         rounds = self._rounds.period
@@ -292,12 +294,12 @@ class SteadyPeriodPlanner:
         schedule = self._scenario.schedule
         # An inherited ``kind`` holds only together with what was observed.
         has_kinds = knows_kinds(schedule) or (observation is not None and type(schedule).kind is not Schedule.kind)
-        parts = [one for one in patterns[has_kinds:] if one.pattern != StepPattern()]
+        parts = [entry for entry in patterns[has_kinds:] if entry.pattern != StepPattern()]
         ending = job.steps - (combine_patterns(patterns).ending if self._is_endless else self._count_ending())
 
         def describe(step: int) -> Hashable:
             own = has_kinds and schedule.kind(step), job.updates_average(step), step >= ending and step
-            return own, observation and observation.predict(step), *(one.find_phase(step) for one in parts)
+            return own, observation and observation.predict(step), *(pattern.find_phase(step) for pattern in parts)
 
         return _number_keys(map(describe, range(1, job.steps + 1)))
 
@@ -310,7 +312,7 @@ class SteadyPeriodPlanner:
         if not self._can_skip():
             return _trace_kinds(record, numbers)
         kinds = self._list_kinds(job, patterns, observation)
-        built_in = all(is_built_in(one.part) for one in patterns)
+        built_in = all(is_built_in(entry.part) for entry in patterns)
         trace = _trace_kinds(record, kinds, built_in)
         # A skipped step may be the one in which a user's counter starts again.
         compared = min(steps - self._count_ending(), len(observation.keys)) if observation else 0

@@ -79,7 +79,7 @@ def list_method_patterns(scenario: Scenario, job: Job, rounds: StepPattern) -> l
 
 def combine_patterns(patterns: Sequence[MethodPattern]) -> StepPattern:
     """Return the pattern of steps that contain the operations of all parts."""
-    return reduce(StepPattern.combine, (one.in_steps for one in patterns))
+    return reduce(StepPattern.combine, (entry.in_steps for entry in patterns))
 
 
 def list_custom_methods(scenario: Scenario) -> list[object]:

@@ -129,7 +129,7 @@ def estimate_uniform_steps(
 def list_step_seconds(replayed: Replay) -> list[StepSeconds]:
     """Return the times, phases and bytes of each step of a replay."""
     timelines = replayed.timelines
-    phases = {one: split_phases(one.spans, one.end, one.start) for one in set(timelines)}
+    phases = {timeline: split_phases(timeline.spans, timeline.end, timeline.start) for timeline in set(timelines)}
     return [
         StepSeconds(
             **{name: column[step] for name, column in replayed.columns.items()},

@@ -98,7 +98,7 @@ class BackwardOverlap:
         for stack in stacks:
             by_bucket[stack.bucket].append(stack)
         self._stacks = [by_bucket[bucket] for bucket in sorted(by_bucket)]
-        self._awaited = [{x for stack in own for x in stack.params.values() if x in used} for own in self._stacks]
+        self._awaited = [{x for stack in bucket for x in stack.params.values() if x in used} for bucket in self._stacks]
         self._bucket_of = {param: index for index, params in enumerate(self._awaited) for param in params}
         self._device = next(iter(self._bucket_of)).device
         for param in self._bucket_of:
@@ -156,11 +156,14 @@ class BackwardOverlap:
 
         The result is a one-element tensor, 1 if changed and else 0, which avoids a GPU sync.
         """
-        updates = [update for one in self._started for update in one.program.updates]
-        is_same = self._is_expected(grads) and {*stacks} == {stack for own in self._stacks for stack in own}
+        updates = [update for started in self._started for update in started.program.updates]
+        is_same = self._is_expected(grads) and {*stacks} == {stack for bucket in self._stacks for stack in bucket}
         if not (is_same and all(update.is_current(self._source._read_settings(update.stack)) for update in updates)):
             return torch.ones(1, dtype=torch.int32, device=self._device)
-        changed = [_compute_checksums(one.program, grads, one.params).ne(one.checksums).any() for one in self._started]
+        changed = [
+            _compute_checksums(started.program, grads, started.params).ne(started.checksums).any()
+            for started in self._started
+        ]
         return torch.stack(changed).any().to(torch.int32).reshape(1)
 
     def _record_recomputation(self) -> None:
@@ -185,7 +188,7 @@ class BackwardOverlap:
     @torch.no_grad()
     def _start_early(self) -> None:
         """Start the next parameter bucket's update ahead of ``step()``, unless ``param_groups`` was restructured."""
-        if not (self._started or self._source._can_step([stack for own in self._stacks for stack in own])):
+        if not (self._started or self._source._can_step([stack for bucket in self._stacks for stack in bucket])):
             self._stacks = []
             return
         grads = {
@@ -217,7 +220,9 @@ def _compute_checksums(program: StepProgram, grads: Mapping[Tensor, Tensor], par
     Each tensor gets two checksums. Summing the elements' bit patterns as integers detects the smallest change. Sign
     flips can cancel out in that sum, so the second checksum is the floating-point sum.
     """
-    weights = [to_local(x) for one in program.updates if not one.is_in_place for x in one.stack.params.values()]
+    weights = [
+        to_local(x) for update in program.updates if not update.is_in_place for x in update.stack.params.values()
+    ]
     sums = []
     for x in [*(grads[param] for param in params), *weights]:
         integers = _INTEGERS[x.element_size()]

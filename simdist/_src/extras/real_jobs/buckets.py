@@ -36,7 +36,9 @@ def find_units(module: nn.Module, divides_root: bool = False) -> dict[Tensor, in
         divides_root: whether to use those defaults also if only the root is sharded.
     """
     root = unwrap_module(module)
-    sharded = [one for one in root.modules() if isinstance(one, FSDPModule) and not (divides_root and one is root)]
+    sharded = [
+        module for module in root.modules() if isinstance(module, FSDPModule) and not (divides_root and module is root)
+    ]
     units = [root, *(sharded or map(root.get_submodule, unit_names(root, None)))]
     # An inner unit comes later, and takes its parameters from those around it.
     return {param: index for index, unit in enumerate(units) for param in unit.parameters()}

@@ -93,7 +93,9 @@ def select_entries(
                 if exported is not None:
                     _check_filled(stack, name, entry)
                 per_rank += [*select_rank_keys(entry).values(), *(entry.get(field.name) for field in residuals)]
-                is_count_assumed |= origin is None and any(one.averages and one.key in entry for one in residuals)
+                is_count_assumed |= origin is None and any(
+                    residual.averages and residual.key in entry for residual in residuals
+                )
     compressed: list[Any] = []
     if encoding is not None:
         for param, entry in encoding.select_state(targets, saved, origin in (None, own)).items():

@@ -96,7 +96,9 @@ class ProgramRun[T]:
             self._result = stop.value
             return
         del results
-        is_exchange = any(isinstance(one, Collective) and one.axis.name in ("replicas", "workers") for one in wave)
+        is_exchange = any(
+            isinstance(request, Collective) and request.axis.name in ("replicas", "workers") for request in wave
+        )
         if is_exchange and self.predecessor is not None:
             self.predecessor._receive()
             self.predecessor = None

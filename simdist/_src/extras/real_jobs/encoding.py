@@ -241,7 +241,7 @@ class Encoding:
             initial = _initialize(param, method, link)
             plain = _select_rank(found, to_plain(initial), method, link, notes.add)
             state = _restore(initial, plain, method, link)
-            got, expected = ([tuple(x.shape) for x in iter_tensors(one)] for one in (state, initial))
+            got, expected = ([tuple(x.shape) for x in iter_tensors(tree)] for tree in (state, initial))
             if got != expected and is_built_in(method):  # a user's state may grow
                 raise InputError(f"got the shapes {got} in the compression state of {link.name!r}; expected {expected}")
             selected[param][_make_key(link)] = plain

@@ -104,11 +104,11 @@ def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
 
 def check_no_preparation(rule: Rule, groups: Sequence[Mapping[str, Any]]) -> None:
     """Raise InputError if a group's algorithm relies on a hook, like ``prepare_step``, that simdist.optim lacks."""
-    for own in (select_rule(rule, group) for group in groups):
-        if own.couples_stacks or own.needs_closure:
-            method = "prepare_with_closure" if own.needs_closure else "prepare_step"
+    for selected in (select_rule(rule, group) for group in groups):
+        if selected.couples_stacks or selected.needs_closure:
+            method = "prepare_with_closure" if selected.needs_closure else "prepare_step"
             raise InputError(
-                f"got {own.name}, whose updates need {method}, which simdist.optim does not call; expected an "
+                f"got {selected.name}, whose updates need {method}, which simdist.optim does not call; expected an "
                 "optimizer that needs neither the loss nor a statistic of all parameters"
             )
 

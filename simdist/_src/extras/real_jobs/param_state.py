@@ -74,7 +74,9 @@ def describe_fields(stack: ParamStack) -> list[_Field]:
 def list_residual_fields(stack: ParamStack) -> list[_Field]:
     """Describe the optimizer state buffers that differ between replicas, such as error-feedback residuals."""
     layouts = {} if stack.is_local else stack.assignment.rule.describe_state()
-    return [one for one in describe_fields(stack) if one.kind == "rows" and layouts.get(one.name) == "mean_rows"]
+    return [
+        field for field in describe_fields(stack) if field.kind == "rows" and layouts.get(field.name) == "mean_rows"
+    ]
 
 
 def split_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:

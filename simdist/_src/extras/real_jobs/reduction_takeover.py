@@ -157,7 +157,7 @@ def _resume_reductions(optimizer: torch.optim.Optimizer, *_: Any) -> None:
     since backward did not. The hook does nothing if ``optimizer`` synchronizes the replicas itself.
     """
     # A wrapper such as Lookahead shares the groups of the optimizer inside it.
-    own_groups = {id(group) for one in _AVERAGING_OPTIMIZERS for group in one.param_groups}
+    own_groups = {id(group) for optimizer in _AVERAGING_OPTIMIZERS for group in optimizer.param_groups}
     if any(id(group) in own_groups for group in optimizer.param_groups):
         return
     # A container such as torchtitan's has groups of its own. This hook runs again for each optimizer that it steps.
@@ -178,7 +178,7 @@ def list_wrapped_parameters(wrapper: Wrapper) -> list[Tensor]:
     """Return the parameters whose gradients a DDP module, or one of FSDP2's parameter groups, reduces."""
     if isinstance(wrapper, DistributedDataParallel):
         return list(wrapper.parameters())
-    return [one.sharded_param for one in wrapper.fsdp_params]
+    return [param.sharded_param for param in wrapper.fsdp_params]
 
 
 def list_fsdp_groups(module: nn.Module) -> list[Wrapper]:

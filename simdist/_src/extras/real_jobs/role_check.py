@@ -75,8 +75,8 @@ def _check(module: nn.Module, _: Any, output: Any) -> None:
         return
     params, estimates, effects, transposed, may_skip, _ = _PENDING[module]
     cancel_role_check(module)
-    managed = [one for group in list_fsdp_groups(module) for one in group.fsdp_params]
-    gathered = {one.sharded_param: getattr(one, "_unsharded_param", one.sharded_param) for one in managed}
+    managed = [param for group in list_fsdp_groups(module) for param in group.fsdp_params]
+    gathered = {param.sharded_param: getattr(param, "_unsharded_param", param.sharded_param) for param in managed}
     leaves = {name: gathered.get(param, param) for name, param in params.items()}
     outputs = [x for x in tree_leaves(output) if isinstance(x, Tensor)]
     used = find_used_parameters(outputs, leaves)

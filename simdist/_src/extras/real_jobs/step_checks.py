@@ -36,7 +36,7 @@ def take_sample(x: Tensor) -> Tensor:
 def compute_checksum(tensors: Collection[Tensor]) -> int:
     """Return a device-independent checksum of sampled elements of this rank's ``tensors``; 0 if those are all zero."""
     sums = [take_sample(x).view(torch.int16).sum() for x in tensors]
-    return int(torch.stack([one.to(sums[0].device) for one in sums]).sum())
+    return int(torch.stack([total.to(sums[0].device) for total in sums]).sum())
 
 
 @contextmanager

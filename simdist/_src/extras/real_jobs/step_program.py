@@ -62,7 +62,9 @@ class StepProgram(NamedTuple):
 
         async def average_and_update() -> None:
             means = await self._average(grads)
-            await together_in_exchanges(*(one.compute(means) for one in self.updates if not one.stack.syncs_replicas))
+            await together_in_exchanges(
+                *(update.compute(means) for update in self.updates if not update.stack.syncs_replicas)
+            )
 
         own = [update.compute(grads) for update in self.updates if update.stack.syncs_replicas]
         program = together_in_exchanges(average_and_update(), *own)

@@ -80,7 +80,9 @@ class StreamingOptimizer(LocalUpdateOptimizer):
     def _send(self, outer: _OuterOptimizer, fragment: int) -> None:
         outer._refresh(collective=True)
         params = self._get_trained()
-        stacks = [one for one in outer._cache.stacks if self._fragments.get(next(iter(one.params)), 0) == fragment]
+        stacks = [
+            stack for stack in outer._cache.stacks if self._fragments.get(next(iter(stack.params)), 0) == fragment
+        ]
         changes = {
             anchor: stack.to_shard(wrap_shard(to_local(anchor) - to_local(params.get(name, anchor)), anchor))
             for stack in stacks

@@ -108,7 +108,7 @@ def list_uncarried_settings(scenario: Scenario, optimizer: RuleOptimizerBase, mo
     """Return ``KEY=VALUE: reason`` for each setting of a simulated run that the real ``optimizer`` does not apply."""
     changed: dict[str, list[str]] = defaultdict(list)
     for key, value in _iter_left_out(scenario, scenario.to_dict(), ""):
-        section = next(one for one in UNCARRIED if is_within(key, [one]))
+        section = next(setting for setting in UNCARRIED if is_within(key, [setting]))
         changed[section] += [f"{name}={x}" for name, x in flatten_config({key: value}).items() if x is not None]
     notes = [f"{', '.join(own) or key}: {UNCARRIED[key]}" for key, own in changed.items()]
     found = [*_compare_with_job(scenario, optimizer), *_compare_with_fsdp(scenario, model)]

@@ -36,7 +36,7 @@ class WrapperControl:
     ) -> None:
         self._groups = groups
         self._params = params
-        self._given_modules = [weakref.ref(one) for one in (module, replicas) if one is not None]
+        self._given_modules = [weakref.ref(layer) for layer in (module, replicas) if layer is not None]
         self._model = weakref.ref(replicas) if replicas is not None and dist.is_initialized() else None
         self._hybrid: weakref.WeakKeyDictionary[Wrapper, None] = weakref.WeakKeyDictionary()
         self._adopted: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
@@ -60,7 +60,7 @@ class WrapperControl:
 
     def check_parameters(self) -> None:
         """Raise InputError unless the optimizer can replace the wrappers' all-reduce for all trainable parameters."""
-        self._check_replaceable(one for module in self._list_modules() for one in module.modules())
+        self._check_replaceable(layer for module in self._list_modules() for layer in module.modules())
         named = (pair for module in self._list_modules() for pair in module.named_parameters())
         hybrid = self._groups.hybrid_params
         require_parameters((pair for pair in named if pair[1] in hybrid), self._params, "an HSDP module")
@@ -69,7 +69,7 @@ class WrapperControl:
 
     def suspend_all_reduce(self) -> bool:
         """Turn off the gradient all-reduce of every DDP or HSDP wrapper found; return whether any all-reduce was on."""
-        wrappers = [one for one in (self._groups.ddp, *self._adopted, *self._hybrid) if one is not None]
+        wrappers = [layer for layer in (self._groups.ddp, *self._adopted, *self._hybrid) if layer is not None]
         has_averaged = [suspend_reduction(wrapper, self._groups.is_local) for wrapper in wrappers]
         return any([self._adopt(list_new_wrappers()), *has_averaged])
 
@@ -82,7 +82,7 @@ class WrapperControl:
         if not any(param in self._params for param in module.parameters()):
             return False
         self._check_replaceable(module.modules())
-        self._adopt(one for one in module.modules() if isinstance(one, DistributedDataParallel))
+        self._adopt(layer for layer in module.modules() if isinstance(layer, DistributedDataParallel))
         self.check_parameters()
         self.suspend_all_reduce()
         return self.has_wrapper or torch.is_grad_enabled()
@@ -106,7 +106,7 @@ class WrapperControl:
 
     def _adopt(self, candidates: Iterable[DistributedDataParallel]) -> bool:
         has_averaged = False
-        for ddp in [one for one in candidates if one not in self._seen]:
+        for ddp in [layer for layer in candidates if layer not in self._seen]:
             if any(x in self._params for x in ddp.parameters()) and self._groups.is_replica_group(ddp.process_group):
                 require_parameters(ddp.module.named_parameters(), self._params, "a DDP module")
                 has_averaged |= suspend_reduction(ddp, self._groups.is_local)

@@ -53,7 +53,7 @@ def start_search(params: Collection[Tensor], inspect: Callable[[nn.Module], bool
 
 def end_searches(params: Set[Tensor]) -> None:
     """Remove the global forward hooks that look for a DDP wrapper, for all optimizers that have any of ``params``."""
-    for search in [one for one in _SEARCHES if not params.isdisjoint(one.params)]:
+    for search in [search for search in _SEARCHES if not params.isdisjoint(search.params)]:
         search.pause()
         _SEARCHES.remove(search)
 

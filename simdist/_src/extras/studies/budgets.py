@@ -104,13 +104,13 @@ def expand_budgets(points: Sequence[Point], budgets: Budgets, with_spares: bool 
 
 def count_trained_steps(scaled: Sequence[Scenario]) -> int:
     """Return the steps that one seed trains for these budgets, shortest first, counting shared steps once."""
-    return sum(one.steps for one in scaled) - sum(map(count_shared_steps, scaled[:-1]))
+    return sum(budget.steps for budget in scaled) - sum(map(count_shared_steps, scaled[:-1]))
 
 
 def bound_budgets(scenario: Scenario, budgets: Budgets) -> tuple[list[Scenario], list[Scenario]]:
     """Return the fewest and the most budgets that a method trains."""
     scaled = scale_to_budgets(scenario, budgets)
-    return [one for one in scaled if one.steps <= scenario.steps][-2:] if budgets == "auto" else scaled, scaled
+    return [budget for budget in scaled if budget.steps <= scenario.steps][-2:] if budgets == "auto" else scaled, scaled
 
 
 def list_budget_notes(scenarios: Sequence[Scenario], budgets: Budgets) -> list[str]:
@@ -122,7 +122,7 @@ def list_budget_notes(scenarios: Sequence[Scenario], budgets: Budgets) -> list[s
             notes.append(f"trained once per budget, because {obstacle}")
         if scenario.lr_schedule.shape in ("constant", "step"):
             notes.append("budgets end without a cooldown; lr_schedule.shape=linear with decay_fraction=0.2 adds one")
-        if partial := [one.steps for one in scale_to_budgets(scenario, budgets) if one.steps % cycle]:
+        if partial := [budget.steps for budget in scale_to_budgets(scenario, budgets) if budget.steps % cycle]:
             notes.append(f"the budgets of {partial} steps end within the schedule's cycle of {cycle} steps")
         for note in notes:
             labels.setdefault(note, {})[scenario.label or scenario.name] = None
@@ -229,7 +229,7 @@ def _choose_next_points(points: Sequence[Point], tried: Mapping[str, PointOutcom
     needed = {name for race in races for name in list_needed(race, race.baseline_target or race.target)}
     if not needed:  # only now are the targets final that depend on which methods miss the baseline's
         sizes = [size for series in whole.by_workers.values() for size in series.values()]
-        needed = {name for one in (*races, *sizes) for name in list_needed(one, one.target)}
+        needed = {name for race in (*races, *sizes) for name in list_needed(race, race.target)}
         for race in races:
             with suppress(InputError):  # it has no token multipliers
                 needed.update(list_needed(race, choose_reference(race)[0]))
@@ -242,7 +242,10 @@ def _find_open_sides(method: Method, target: Target) -> list[int]:
     if not (target.exists and all(map(len, curves))):
         return []
     # More steps do not help a method that has stopped improving.
-    improves = all(len(one) < 2 for one in curves) or fmean(one[-1] - one[-2] for one in curves if len(one) > 1) < 0
+    improves = (
+        all(len(curve) < 2 for curve in curves)
+        or fmean(curve[-1] - curve[-2] for curve in curves if len(curve) > 1) < 0
+    )
     # A single budget gives no curve, even if it meets the target exactly.
     starts_below = any(losses[0] < target.loss or losses.tolist() == [target.loss] for losses in curves)
     ends_above = any(losses.min() > target.loss for losses in curves)

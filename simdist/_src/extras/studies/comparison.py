@@ -184,9 +184,9 @@ def _start_explaining(
             obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
             asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
         usual = [
-            one
-            for one in list_usual()
-            if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
+            usual
+            for usual in list_usual()
+            if not (usual.changes and any(usual.changes.items() <= other.changes.items() for other in asked))
         ]
         return replace(add_bottlenecks(), alternatives=[*asked, *usual])
 

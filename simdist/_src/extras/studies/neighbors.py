@@ -28,13 +28,13 @@ def choose_neighbors(ladders: Collection[Sequence[LadderStep]], multipliers: Map
         [(multipliers[one.label] * one.step_seconds, at) for at, one in enumerate(ladder) if one.label in multipliers]
         for ladder in ladders
     ]
-    limit = (1 - MIN_SAVING) * min((seconds for own in times for seconds, _ in own), default=0.0)
+    limit = (1 - MIN_SAVING) * min((seconds for by_label in times for seconds, _ in by_label), default=0.0)
     labels = []
     for ladder, best in ((ladder, min(own)[1]) for ladder, own in zip(ladders, times, strict=True) if own):
         own = multipliers[ladder[best].label]
         least = min(own, max(ladder[best].least_multiplier, min(multipliers.values())))
         for side, multiplier in (ladder[:best][::-1], least), (ladder[best + 1 :], own):
-            labels += [one.label for one in side if multiplier * one.step_seconds < limit][:1]
+            labels += [step.label for step in side if multiplier * step.step_seconds < limit][:1]
     return [label for label in dict.fromkeys(labels) if label not in multipliers]
 
 

@@ -278,7 +278,7 @@ def weigh_ranking(
             scenario = ranking.scenario if label == OWN_METHOD else rows[label].plan.scenario
             differing = {name: _compare_methods(run, scenario) for name, run in rung.first_runs.items()}
             equal = [name for name, keys in differing.items() if not keys]
-            if name := next((one for one in (rows[label].candidate.name, label, *equal) if one in differing), None):
+            if name := next((name for name in (rows[label].candidate.name, label, *equal) if name in differing), None):
                 matches[label] = name
                 if differing[name]:
                     keys = join_words(differing[name], limit=4)
@@ -317,18 +317,18 @@ def _check_values(values: Mapping[str, float], known: Sequence[str]) -> None:
 
 def _compare_methods(run: Run, scenario: Scenario) -> list[str]:
     """Return the untuned settings in which two methods differ. Casts, which a plan chooses, do not count."""
-    both = [select_method_settings(one) for one in (run.scenario, scenario.to_dict())]
+    both = [select_method_settings(config) for config in (run.scenario, scenario.to_dict())]
     casts = (None, "fp32", "bf16", "fp16")
     return [
         key
         for key in _list_differing(*both)
-        if is_declared([key], METHOD_KEYS) and not all(one.get(key) in casts for one in both)
+        if is_declared([key], METHOD_KEYS) and not all(config.get(key) in casts for config in both)
     ]
 
 
 def _list_differing(*settings: Mapping[str, Any]) -> list[str]:
-    keys = dict.fromkeys(key for one in settings for key in one)
-    return [key for key in keys if any(one.get(key) != settings[0].get(key) for one in settings)]
+    keys = dict.fromkeys(key for config in settings for key in config)
+    return [key for key in keys if any(config.get(key) != settings[0].get(key) for config in settings)]
 
 
 def _add_study(
@@ -348,7 +348,10 @@ def _add_study(
     size += f", on the rung {study.rung.label}" if study.rung else ""
     source = f"to the study's {target.goal}, {target.rule}, for which the baseline took {amount}{size}"
     on_losses = (MODEL, BATCH, TUNING)
-    notes = [*notes, *(one.describe() for one in study.data.differences if one.condition in on_losses)]
+    notes = [
+        *notes,
+        *(difference.describe() for difference in study.data.differences if difference.condition in on_losses),
+    ]
     if mid_run := [label for label in names if comparison.multipliers[label].source == "curves"]:
         notes.append(
             f"The multipliers of {join_labels(mid_run, limit=3)} are read from loss curves in the middle of runs, "
@@ -357,7 +360,9 @@ def _add_study(
     if not parameters:
         notes.append("The runs do not record their number of parameters, so the intervals omit the step to this size.")
     on_times = list_compute_caveats(study.shown_runs)  # the study's own times are not used
-    caveats = [one for one in list_caveats(study.methods, study.shown, target, study.tunings) if one not in on_times]
+    caveats = [
+        caveat for caveat in list_caveats(study.methods, study.shown, target, study.tunings) if caveat not in on_times
+    ]
     notes += [*study.notices(), *caveats, *comparison.notes]
     setup = {**comparison.setup, "Multipliers": source}
     found = select_smallest(measure_rung_multipliers(ladder), study.rung) if study.rung else {}
@@ -373,8 +378,10 @@ def _describe_misses(
     """Return sentences on the methods that diverged or missed the target, and on those that cannot be evaluated."""
     methods = [method for method in study.methods if method.label in names.values()]
     reaching = [name for label, name in names.items() if math.isfinite(multipliers[label].value)]
-    diverged = [one.label for one in methods if one.label not in reaching and any(run.diverged for run in one.runs)]
-    missed = [one.label for one in methods if one.label not in (*reaching, *diverged)]
+    diverged = [
+        method.label for method in methods if method.label not in reaching and any(run.diverged for run in method.runs)
+    ]
+    missed = [method.label for method in methods if method.label not in (*reaching, *diverged)]
     reasons = {"diverged in the study": diverged, "did not reach the study's target": missed}
     sentences = [f"Not ranked: {join_labels(labels)} {reason}." for reason, labels in reasons.items() if labels]
     study_plan = read_study_plan(study.shown_runs) or StudyPlan()

@@ -125,7 +125,7 @@ def _parse_one_site(data: dict[str, Any]) -> OneSitePlan:
 def _adapt_fields() -> Mapping[str, TypeAdapter[Any]]:
     """Return the converters of the fields that a second size has, other than its surfaces."""
     hints = get_type_hints(RealSizeComparison)
-    names = [one.name for one in fields(RealSizeComparison) if one.name not in ("surfaces", "larger_batch")]
+    names = [field.name for field in fields(RealSizeComparison) if field.name not in ("surfaces", "larger_batch")]
     # mypy cannot check a type that is built at run time.
     return {name: TypeAdapter(tuple[hints[name]], config=_WITH_INFINITY) for name in names}  # type: ignore[valid-type]
 

@@ -74,10 +74,12 @@ def expand_rungs(study: StudySettings, from_shapes: bool = False) -> list[RungSt
         except InputError as error:
             raise InputError(f"rungs, at {name}: {error}") from None
         scenarios = [override(scenario, changes[label]) for label, scenario in originals.items()]
-        settings = {key: canonical_json([_get_setting(one, key) for one in scenarios]) for key in keys}
+        settings = {key: canonical_json([_get_setting(scenario, key) for scenario in scenarios]) for key in keys}
         if twin := next((other for other in rungs if other.settings == settings), None):
             raise InputError(f"rungs: got {twin.name} and {name}, which have the same settings; expected one of them")
-        is_base = [one.to_dict() for one in scenarios] == [one.to_dict() for one in originals.values()]
+        is_base = [scenario.to_dict() for scenario in scenarios] == [
+            original.to_dict() for original in originals.values()
+        ]
         methods = {label: {**own, **changes[label]} for label, own in study.methods.items()}
         own_study = study.model_copy(update={"methods": methods, "rungs": (), "quick": {}})
         rungs.append(RungStudy(name, own_study, settings, is_base, [f"{name}: {note}" for note in notes]))
@@ -188,7 +190,10 @@ def _measure_size(from_shapes: bool, scenario: Scenario) -> tuple[int, float, st
 def _count_rounds(scenario: Scenario, budgets: tuple[float, ...]) -> list[int]:
     """Return the schedule's cycles in each budget, or its steps if it ends within a cycle."""
     cycle = scenario.schedule.cycle
-    return [one.steps if one.steps % cycle else one.steps // cycle for one in scale_to_budgets(scenario, budgets)]
+    return [
+        budget.steps if budget.steps % cycle else budget.steps // cycle
+        for budget in scale_to_budgets(scenario, budgets)
+    ]
 
 
 def _stretch_schedule(scenario: Scenario, factor: float) -> dict[str, Any]:

@@ -111,7 +111,7 @@ def _run_methods(
         rungs = expand_rungs(study) if study.rungs else []
         studies = {out / RUNGS_FOLDER / rung.name: rung.study for rung in rungs} or {out: study}
         methods = {folder: check_study(own) for folder, own in studies.items()}
-        scenarios = [method.scenario for own in methods.values() for method in own]
+        scenarios = [method.scenario for variants in methods.values() for method in variants]
         for note in [*(note for rung in rungs for note in rung.notes), *list_budget_notes(scenarios, study.budgets)]:
             board.print_line(note)
         carry_out = session.enter_context(open_launcher(scenarios, parallel=parallel, ray_address=ray_address))
@@ -175,7 +175,7 @@ def _tune_methods(
     results = {}
     if any(method.search for method in methods):
         fewest = (bound_budgets(method.scenario, study.budgets)[0] for method in methods)
-        final_steps = len(study.seeds) * sum(one.steps for scaled in fewest for one in scaled)
+        final_steps = len(study.seeds) * sum(budget.steps for scaled in fewest for budget in scaled)
         tuning = study.tuning or TuningSettings()
         results = tune(methods, tuning, out / "tuning", run_trials, board, publish, final_steps)
     chosen = {label: item.chosen.changes for label, item in results.items()}

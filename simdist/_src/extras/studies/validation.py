@@ -68,7 +68,10 @@ def check_study(study: StudySettings, from_shapes: bool = False) -> list[Candida
         except InputError as error:
             raise InputError(f"networks, for method {method.label!r}: {error}") from None
     return [
-        replace(method, budget_steps=tuple(one.steps for one in scale_to_budgets(method.scenario, study.budgets, True)))
+        replace(
+            method,
+            budget_steps=tuple(budget.steps for budget in scale_to_budgets(method.scenario, study.budgets, True)),
+        )
         for method in methods
     ]
 

@@ -128,7 +128,9 @@ def plan(
         from simdist._src.frontend.api.loading import load
 
         folder, runs = write_imported_runs(points, None if out is None else Path(out))
-        _print_unused(note for own in list_plan_notes([run.recorded for run in runs.values()], given) for note in own)
+        _print_unused(
+            note for notes in list_plan_notes([run.recorded for run in runs.values()], given) for note in notes
+        )
         return load(folder)
     if out is not None:
         raise InputError(f"out: got {str(out)!r} without losses; expected losses=FILE, or `simdist plan --out`")

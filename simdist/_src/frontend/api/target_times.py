@@ -45,7 +45,7 @@ def _list_target_times(
     runs: Sequence[Run], targets: Sequence[float | str | None], retime: Mapping[str, list[Any]], given: Collection[str]
 ) -> list[dict[str, Any]]:
     runs = align_runs(runs)
-    stored = {rate for run in runs for rate in (run.bandwidth, *(one.bandwidth for one in run.retimed))}
+    stored = {rate for run in runs for rate in (run.bandwidth, *(retimed.bandwidth for retimed in run.retimed))}
     simulator = RunSimulator()
     rows = []
     for goal in targets:

@@ -252,7 +252,11 @@ def sweep(
         ):
             outcomes = train_sweep(resolved, folder, carry_out, board=board, publish=Exporter(track, board.warn_once))
             if networks:
-                runs = {folder / one.point.name: one.point.scenario for one in outcomes if one.status != "failed"}
+                runs = {
+                    folder / outcome.point.name: outcome.point.scenario
+                    for outcome in outcomes
+                    if outcome.status != "failed"
+                }
                 for note in retime_trained(runs, networks):
                     board.print_line(note)
     if failed := [outcome for outcome in outcomes if not outcome.summary.get("steps")]:

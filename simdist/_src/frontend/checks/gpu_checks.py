@@ -89,7 +89,7 @@ def check_engine(**engine: Any) -> Finding:
 def check_rounding(changes: Mapping[str, Any]) -> Finding:
     """Train with overrides that round to few bits, and compare the losses with the CPU's."""
     with _run_both(override(_make_scenario(), changes), override(_make_scenario(device="cpu"), changes)) as runs:
-        error = _compare_losses(*(one.steps["train_loss"].tolist() for one in runs))
+        error = _compare_losses(*(run.steps["train_loss"].tolist() for run in runs))
     return Finding(f"differs from the CPU by {error:.1g} of the loss's change", {"relative_error": error})
 
 

@@ -326,7 +326,7 @@ def _check_retime(case: Case) -> str | None:
     direct = case.on_other_network
     if case.compare(direct, ["params_sha256"]):
         return "another network gave other parameters; declare `timeless = False` in a schedule that depends on timing"
-    retimed, real = (one.summary["simulated_seconds"] for one in (case.reference.retime(_OTHER_NETWORK)[0], direct))
+    retimed, real = (run.summary["simulated_seconds"] for run in (case.reference.retime(_OTHER_NETWORK)[0], direct))
     if not math.isclose(retimed, real):
         return f"retiming gave {retimed} simulated seconds, but training on that network {real}"
     return None

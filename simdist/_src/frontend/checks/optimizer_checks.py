@@ -80,7 +80,7 @@ def measure_shard_effect(a: Assignment) -> ShardEffect:
 def _is_rescaled(plain: TrialResult, sharded: TrialResult, shards: int) -> bool:
     """Return whether updates differ in size as if by the norm of one shard, although the replicas send no more."""
     plain_bytes, shard_bytes = (
-        sum(size for axis, size in one.requests if axis == "replicas") for one in (plain, sharded)
+        sum(size for axis, size in trace.requests if axis == "replicas") for trace in (plain, sharded)
     )
     ratio = float((_measure_steps(sharded.updates) / _measure_steps(plain.updates)).nanmedian())
     # Such a norm is too small by the square root of the number of shards.

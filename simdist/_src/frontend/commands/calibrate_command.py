@@ -32,22 +32,22 @@ def calibrate_command(
     worst = max(result.comparisons, key=lambda one: abs(one.error))
     print(f"\nError on the fitted measurements: median {result.median_error:.1%}, worst {worst.error:+.1%}")
     summarize = len(result.comparisons) > _MAX_ROWS and not verbose
-    collectives = [one for one in result.comparisons if one.size_bytes is not None]
-    links = [one for one in result.comparisons if one.size_bytes is None]
+    collectives = [point for point in result.comparisons if point.size_bytes is not None]
+    links = [point for point in result.comparisons if point.size_bytes is None]
     console = Console()
     if links:
-        rows = [[one.name, *_format(one)] for one in links]
+        rows = [[link.name, *_format(link)] for link in links]
         console.print(build_table(["test", "measured", "predicted", "error"], rows))
     groups: dict[str, list[Comparison]] = {}
-    for one in collectives:
-        groups.setdefault(one.name, []).append(one)
+    for collective in collectives:
+        groups.setdefault(collective.name, []).append(collective)
     if summarize and groups:
         rows = [_summarize(group) for group in groups.values()]
         console.print(build_table(["test", "sizes", "median error", "at largest size"], rows))
         print("--verbose lists every size.")
     else:
         for name, group in groups.items():
-            rows = [[format_size(round_significant(one.size_bytes or 0)), *_format(one)] for one in group]
+            rows = [[format_size(round_significant(point.size_bytes or 0)), *_format(point)] for point in group]
             console.print(build_table([name, "measured", "predicted", "error"], rows))
     for note in result.notes:
         print(wrap(f"note: {note}", "  "))
@@ -66,7 +66,7 @@ def _format(one: Comparison) -> list[str]:
 
 def _summarize(group: Sequence[Comparison]) -> list[str]:
     largest = max(group, key=lambda one: one.size_bytes or 0)
-    median = statistics.median(abs(one.error) for one in group)
+    median = statistics.median(abs(point.error) for point in group)
     return [largest.name, str(len(group)), f"{median:.1%}", _format(largest)[-1]]
 
 

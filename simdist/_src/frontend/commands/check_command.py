@@ -91,7 +91,7 @@ def _check_file(path: str, overrides: Sequence[str], gpu: GpuEstimates | None) -
         else check_and_format_study(definition, gpu)
         for definition in _load_overridden(path, overrides, with_study=gpu is not None)
     ]
-    summaries = [one.partition(_ALL_SETTINGS)[0] for one in (text, *others)]
+    summaries = [name.partition(_ALL_SETTINGS)[0] for name in (text, *others)]
     return "\n".join([*(gpu.format() if gpu else ()), *summaries]) + _ALL_SETTINGS + text.partition(_ALL_SETTINGS)[2]
 
 

@@ -52,14 +52,14 @@ class GpuEstimates:
 
     def add_study(self, study: StudySettings, methods: Sequence[Candidate]) -> None:
         """Add a study, given the methods of all its rungs."""
-        lengths = [one.scenario.steps * self._estimate(one.scenario).step_seconds for one in methods]
+        lengths = [method.scenario.steps * self._estimate(method.scenario).step_seconds for method in methods]
         estimate = estimate_study(study, methods, [(seconds, seconds) for seconds in lengths])
-        what = "study with tuning" if any(one.search for one in methods) else "study"
-        self._add(what, estimate, [one.scenario for one in methods])
+        what = "study with tuning" if any(method.search for method in methods) else "study"
+        self._add(what, estimate, [method.scenario for method in methods])
 
     def _add(self, what: str, estimate: StudyEstimate, scenarios: Sequence[Scenario]) -> None:
-        memory = max(self._estimate(one).memory_bytes for one in scenarios)
-        self._uses_cpu |= any(one.engine.device == "cpu" for one in scenarios)
+        memory = max(self._estimate(scenario).memory_bytes for scenario in scenarios)
+        self._uses_cpu |= any(scenario.engine.device == "cpu" for scenario in scenarios)
         row = {"what": what, "gpu": self._gpu, "runs": [*estimate.runs], "hours": [x / 3600 for x in estimate.seconds]}
         self.rows.append(row | {"memory_bytes": memory, "verdict": judge_memory(memory, memory, self._capacity)})
 
@@ -76,7 +76,7 @@ class GpuEstimates:
         """Return the estimates as YAML comments."""
         lines = [f"# estimate for one {self._gpu} ({format_size(self._capacity, 3)}), from shapes; not a measurement:"]
         for row in self.rows:
-            hours = " to ".join(dict.fromkeys(f"{float(f'{one:.2g}'):g}" for one in row["hours"]))
+            hours = " to ".join(dict.fromkeys(f"{float(f'{hours:.2g}'):g}" for hours in row["hours"]))
             runs = f" for {' to '.join(dict.fromkeys(map(str, row['runs'])))} runs" * (row["runs"][1] > 1)
             memory = format_size(row["memory_bytes"], 2)
             lines.append(f"#   {row['what']}: {hours} wall hours{runs}; needs {memory} ({row['verdict']})")

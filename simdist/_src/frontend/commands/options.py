@@ -25,7 +25,7 @@ class GroupedCommand(TyperCommand):
     groups: ClassVar[Mapping[str, str]]
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        records = {one.opts[0]: record for one in self.get_params(ctx) if (record := one.get_help_record(ctx))}
+        records = {param.opts[0]: record for param in self.get_params(ctx) if (record := param.get_help_record(ctx))}
         sections = {"Arguments": [records.pop(name) for name in [*records] if not name.startswith("-")]}
         sections |= {title: [records.pop(name) for name in names.split()] for title, names in self.groups.items()}
         for title, rows in {**sections, "Other options": [*records.values()]}.items():
@@ -55,7 +55,9 @@ class SweepOptions(NamedTuple):
 
 def example(*commands: str) -> str:
     """Format example commands as a help epilog that is not rewrapped."""
-    return "\b\n" + "\n".join(["Examples:" if len(commands) > 1 else "Example:", *(f"  {one}" for one in commands)])
+    return "\b\n" + "\n".join(
+        ["Examples:" if len(commands) > 1 else "Example:", *(f"  {command}" for command in commands)]
+    )
 
 
 def collect_overrides(changes: list[str] | None, engine: str | None) -> list[str]:

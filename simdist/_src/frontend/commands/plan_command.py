@@ -173,9 +173,9 @@ def plan_command(
     else:
         print(*list_setup_lines(only, only.scenario), describe_training(only.scenario), describe_step(only), sep="\n")
     given = {*parse_set(changes), *parse_over(over)} if is_bare_model(model) else {"wire"}
-    notes = list(dict.fromkeys(note for own in list_plan_notes(list(plans.values()), given) for note in own))
+    notes = list(dict.fromkeys(note for notes in list_plan_notes(list(plans.values()), given) for note in notes))
     if "network.bandwidth" in {*parse_set(changes), *parse_over(over)}:
-        notes += describe_uncrossed_bandwidth(one.bottleneck_bytes_per_step for one in plans.values())
+        notes += describe_uncrossed_bandwidth(plan.bottleneck_bytes_per_step for plan in plans.values())
     for note in notes:
         console.print(f"note: {note}", highlight=False, markup=False)
     advice = list_measurement_advice(points.values())

@@ -123,7 +123,7 @@ def compare_command(
 
     if verbose:
         print(*details, sep="\n")
-        for table in build_plan_tables([(one.candidate.name, one.plan) for one in ranking.methods], console.width):
+        for table in build_plan_tables([(row.candidate.name, row.plan) for row in ranking.methods], console.width):
             Console().print(table)
     else:
         print(f"Add --verbose for all {len(ranking.methods)} methods, with their options, memory and bottlenecks.")

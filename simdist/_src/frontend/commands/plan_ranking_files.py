@@ -36,7 +36,7 @@ def write_ranking(
         answer, notes: the printed lines on the given link, which the page shows below its table.
     """
     scenario = ranking.scenario
-    methods = {one.candidate.label: one.settings for one in ranking.methods}
+    methods = {row.candidate.label: row.settings for row in ranking.methods}
     if OWN_METHOD in methods:
         methods[OWN_METHOD] = {key: getattr(scenario, key) for key in BASELINE} | methods[OWN_METHOD]
     sweep = Sweep(name=f"{scenario.name}-plan", base=vary_scenario(scenario, BASELINE), methods=methods)
@@ -54,14 +54,14 @@ def _save_figure(ranking: Ranking, folder: Path) -> Path:
     network = scenario.network
     window_bytes = network.window or network.wan_window
     window = f"TCP window {format_size(window_bytes)}" if window_bytes else "default TCP window"
-    window += ", equal connections" * any(one.plan.scenario.network.parallel_connections for one in ranking.rivals)
+    window += ", equal connections" * any(row.plan.scenario.network.parallel_connections for row in ranking.rivals)
     rate, _ = find_slow_link(scenario)
     latency = find_one_way_latency(scenario)
     # The curves are keyed by the download rate, but the figure shows the slower direction.
     slowest, is_upload = find_slowest_rate(scenario)
     scale = slowest / rate
-    fitting = [one for one in ranking.shown if one is not ranking.one_site]
-    shown = fitting or [one for one in ranking.methods if one is not ranking.one_site][:SHOWN_ROWS]
+    fitting = [row for row in ranking.shown if row is not ranking.one_site]
+    shown = fitting or [row for row in ranking.methods if row is not ranking.one_site][:SHOWN_ROWS]
     least = min(map(_measure_pass_days, shown))
 
     def normalize(method: RankedMethod) -> dict[float, float]:
@@ -69,7 +69,7 @@ def _save_figure(ranking: Ranking, folder: Path) -> Path:
         share = least / _measure_pass_days(method) if least else 1.0
         return {scale * rate: share * utilization for rate, utilization in method.curve.items()}
 
-    curves = {one.candidate.name: normalize(one) for one in shown}
+    curves = {row.candidate.name: normalize(row) for row in shown}
     alone = ranking.one_site
     break_even = normalize(alone) if alone and alone.break_even_token_factor else None
     conditions = f"latency {format_time(latency)}, {window}" + ("" if fitting else "; none of these fits in memory")

@@ -47,7 +47,7 @@ def describe_answer(ranking: Ranking, tokens: float | None, names: Sequence[str]
     Args:
         names: those of the sites.
     """
-    conditions = [*_describe_startup(ranking, tokens), *(one.describe("--set") for one in ranking.differences)]
+    conditions = [*_describe_startup(ranking, tokens), *(row.describe("--set") for row in ranking.differences)]
     return [*_describe_fastest(ranking, tokens, names), *conditions, *describe_reversals(ranking)]
 
 
@@ -95,7 +95,7 @@ def list_details(
         lines.append("on one site: the step of the method's optimizer there, at the same batch.")
     if buckets := describe_taken_buckets({method.candidate.label: method.plan for method in ranking.methods}):
         lines.append(f"overlap.buckets=auto took {buckets}.")
-    options = (f"  {one.candidate.name}: {format_options(one.settings)}" for one in ranking.rivals)
+    options = (f"  {row.candidate.name}: {format_options(row.settings)}" for row in ranking.rivals)
     return [*lines, *_describe_traffic(ranking), *_list_published_losses(ranking), "Options of each row:", *options]
 
 
@@ -110,9 +110,9 @@ def describe_reversals(ranking: Ranking) -> list[str]:
     """Return a line if another method wins with TF32."""
     winners = join_words([_name(method.candidate.label) for method in ranking.tied], limit=3)
     return [
-        f"Faster float32 matmuls reverse this: with {format_options(one.settings)}, {_name(one.method)} has "
-        f"{one.speedup:.3g}x the throughput of {winners}."
-        for one in ranking.reversals
+        f"Faster float32 matmuls reverse this: with {format_options(reversal.settings)}, {_name(reversal.method)} has "
+        f"{reversal.speedup:.3g}x the throughput of {winners}."
+        for reversal in ranking.reversals
     ]
 
 
@@ -178,9 +178,9 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
             *lines[1:],
         ]
     lines[0] = f"Fastest: {lines[0]}"
-    if others := [one.candidate.label for one in ranking.tied[1:]]:
+    if others := [row.candidate.label for row in ranking.tied[1:]]:
         labels = ["one site alone" if label == ONE_SITE else label for label in (best.candidate.label, *others)]
-        cost = describe_tie([one.plan for one in ranking.tied])
+        cost = describe_tie([row.plan for row in ranking.tied])
         tie = f"Fastest: a tie of {join_labels(labels)}. Within the estimate's error, {cost}."
         lines[0:1] = tie, lines[0].replace("Fastest", "First by the estimate", 1)
     return [*lines, *describe_unhelpful_sites(ranking.scenario, subset, names, tokens)]
@@ -230,7 +230,7 @@ def _describe_traffic(ranking: Ranking) -> list[str]:
     """Return the line on the rows' precision, and those on slow-link bytes that grow with the job or are assumed."""
     codecs = ranking.scenario.codecs
     lines = [f"Before compression, all rows send {codecs['grads']} gradients and {codecs['factors']} factors (wire.*)."]
-    if growing := [one.candidate.label for one in ranking.rivals if _crosses_per_micro_batch(one.plan)]:
+    if growing := [row.candidate.label for row in ranking.rivals if _crosses_per_micro_batch(row.plan)]:
         lines.append(f"Slow-link bytes grow with the batch, because each micro-batch crosses: {'; '.join(growing)}")
     for method in ranking.rivals:
         assumptions = [note for note in method.plan.notes if ASSUMES in note]

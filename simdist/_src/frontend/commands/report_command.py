@@ -168,7 +168,7 @@ def _choose_omitted(comparison: Comparison) -> list[str]:
     """Return the caveats and notes for which a summary of :data:`MAX_LINES` has no room, the least important last."""
     if comparison.rungs or comparison.by_workers:  # several summaries in one
         return []
-    caveats = [one for one in build_conclusion(comparison).caveats if one not in describe_scale(comparison)]
+    caveats = [caveat for caveat in build_conclusion(comparison).caveats if caveat not in describe_scale(comparison)]
     optional = dict.fromkeys([*comparison.notices(), *caveats, *comparison.cautions])
     for stated in describe_upper_bounds(comparison.shown, comparison.target):
         del optional[stated]
@@ -270,12 +270,12 @@ def _print_summary(comparison: Comparison, verbose: bool, omitted: Collection[st
 
 
 def _list_sizes(comparison: Comparison) -> list[Comparison]:
-    return [own for sizes in comparison.by_workers.values() for own in sizes.values()]
+    return [size for sizes in comparison.by_workers.values() for size in sizes.values()]
 
 
 def _is_only_scaling(comparison: Comparison) -> bool:
     """Return whether the comparisons by number of workers cover all methods, on a single model."""
-    covered = {run for own in _list_sizes(comparison) for run in own.shown_runs}
+    covered = {run for size in _list_sizes(comparison) for run in size.shown_runs}
     races = comparison.rungs.values() or [comparison]
     is_one_model = len({rung.parameters for rung in comparison.rungs}) < 2
     return is_one_model and all(covered >= {*race.shown_runs} for race in races)
@@ -287,7 +287,7 @@ def _print_scaling_summary(comparison: Comparison) -> None:
     sizes = [*comparison.by_workers.values()][-1]
     print(f"\nOn {max(sizes):,} workers:")
     _print_experiment(sizes[max(sizes)])
-    notes = [note for own in _list_sizes(comparison) for note in own.condition_notes]
+    notes = [note for size in _list_sizes(comparison) for note in size.condition_notes]
     for race in comparison.rungs.values() or [comparison]:
         notes += filter(None, [race.alignment])
     print_notes(notes)

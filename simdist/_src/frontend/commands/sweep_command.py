@@ -99,7 +99,10 @@ def _run_and_report(
             raise RunError(f"{len(failed)} of {len(outcomes)} points failed; rerun the command to retry them:\n{named}")
         result = {
             "folder": place.display(place.local_folder),
-            "points": [{"name": one.point.name, "status": one.status, "summary": one.summary} for one in outcomes],
+            "points": [
+                {"name": outcome.point.name, "status": outcome.status, "summary": outcome.summary}
+                for outcome in outcomes
+            ],
         }
     if not (retime or report):
         return result
@@ -133,7 +136,7 @@ def print_sweep_table(outcomes: Sequence[PointOutcome], folder: Path, *, verbose
     keys = dict.fromkeys(key for outcome in outcomes for key in outcome.point.changes)
     changes = [{"steps": outcome.point.scenario.steps, **outcome.point.changes} for outcome in outcomes]
     titles = {**shorten_keys([*keys]), LABEL: "method"}
-    columns = {titles[key]: label_differences([own[key] for own in changes]) for key in keys}
+    columns = {titles[key]: label_differences([changed[key] for changed in changes]) for key in keys}
     show_status = verbose or any(outcome.status == "failed" for outcome in outcomes)
     detection = [name for name in DETECTION_COLUMNS if any(name in outcome.summary for outcome in outcomes)]
     has_graphs = any("spectral_gap" in outcome.summary for outcome in outcomes)

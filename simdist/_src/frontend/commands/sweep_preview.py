@@ -50,7 +50,7 @@ class SweepPreview:
         remaining = (len(self._scenarios) - len(self._finished)) * fmean(self._finished.values())
         if len(self._first) == 2 and remaining > MIN_REMAINING_SECONDS:
             # The report explains what cannot be retimed.
-            with suppress(InputError), block_scenario_imports([one.to_dict() for one in self._scenarios]):
+            with suppress(InputError), block_scenario_imports([scenario.to_dict() for scenario in self._scenarios]):
                 self._draw(path.parent / PREVIEW)
 
     def _draw(self, file: Path) -> None:

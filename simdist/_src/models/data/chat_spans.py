@@ -45,7 +45,7 @@ def locate_responses(
     """
     text = template.render(messages, tools)
     attempts = (MarkedChat(template, messages, tools, marks_empty) for marks_empty in (True, False))
-    chat = next((one for one in attempts if MARKER.sub("", one.text) == text), None)
+    chat = next((attempt for attempt in attempts if MARKER.sub("", attempt.text) == text), None)
     if chat is None:
         raise ValueError("the template rewrites the text of messages, so their positions are unknown")
     omitted = chat.list_omitted()

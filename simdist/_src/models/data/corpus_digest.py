@@ -56,7 +56,7 @@ def load_digest(
 ) -> CorpusDigest:
     """Return :func:`compute_digest` for splits of the token files ``paths``, which are read only if one has changed."""
     # Unlike the modification time, the time of the last status change cannot be restored after an edit.
-    stamps = [(one.st_ino, one.st_size, one.st_mtime_ns, one.st_ctime_ns) for one in map(Path.stat, paths)]
+    stamps = [(stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) for stat in map(Path.stat, paths)]
     layout = [(split.dtype.str, split.ends.tolist()) for split in splits]
     key = hashlib.sha256(repr((paths, stamps, layout, prefix, in_parallel)).encode()).hexdigest()
     file = get_cache_folder("digests") / f"{key}.json"

@@ -35,7 +35,7 @@ def encode_documents(tokenizer: Any, documents: Sequence[str]) -> list[Tokens]:
         for (index, _), ids in zip(batch, encoded, strict=True):
             if ids:
                 pieces.setdefault(index, []).append(np.array(ids, np.int32))
-    return [np.concatenate(own) for own in pieces.values()]
+    return [np.concatenate(parts) for parts in pieces.values()]
 
 
 def join_documents(documents: Sequence[Tokens], boundary: Sequence[int]) -> Tokens:

@@ -100,7 +100,7 @@ class RecordBatches:
         """Divide the training records into ``count`` shards. Records without a source have that of their folder."""
         fields = [record.fields for record in self.records]
         if partition.field is None and not set().union(*fields) & {*SOURCE_FIELDS, *LABEL_FIELDS} - {"labels"}:
-            fields = [{**one, "source": one["folder"]} for one in fields]
+            fields = [{**field, "source": field["folder"]} for field in fields]
         return split_dataset(
             fields, self._training, partition, count, batch=self._batch, seed=self._seed, load=self._load
         )
@@ -205,11 +205,11 @@ def iter_defect_notes(sample: Sequence[tuple[Record, EncodedRecord]], context: i
 def summarize_labels(sample: Sequence[EncodedRecord], total: int, has_encoder: bool) -> list[str]:
     """Return the shares of records and tokens that are labeled or lost, in a sample of ``total`` records."""
     count = len(sample)
-    labeled = sum(one.labeled for one in sample)
-    cut = sum(one.cut for one in sample)
-    tokens = sum(len(one.tokens) for one in sample) + cut + labeled * has_encoder
-    used = sum(bool(one.labeled) for one in sample) / count
-    shortened = sum(bool(one.cut) for one in sample) / count
+    labeled = sum(record.labeled for record in sample)
+    cut = sum(record.cut for record in sample)
+    tokens = sum(len(record.tokens) for record in sample) + cut + labeled * has_encoder
+    used = sum(bool(record.labeled) for record in sample) / count
+    shortened = sum(bool(record.cut) for record in sample) / count
     return [
         f"records: {count:,} of {total:,} checked; {used:.1%} labeled, {shortened:.1%} cut off, {1 - used:.1%} dropped",
         f"tokens: {tokens:,}; {labeled / tokens:.1%} labeled, {cut / tokens:.1%} cut off",

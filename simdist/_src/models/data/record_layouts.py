@@ -99,7 +99,7 @@ class LayoutMatcher:
             InputError: If the row lacks a required field that is mapped, or two roles are mapped to one field.
         """
         found = self._locate_mapped(row, where)
-        taken = {one.location[0] for one in found.values()}
+        taken = {field.location[0] for field in found.values()}
         free = {key: x for key, x in row.items() if key not in taken and x is not None}
         values = {role: one for role, one in found.items() if one.value is not None}
         needed = [role for role in self.mapped if role in _REQUIRED_ROLES]
@@ -127,7 +127,7 @@ class LayoutMatcher:
     def _locate_mapped(self, row: Mapping[str, Any], where: str) -> dict[str, RoleValue]:
         found = {role: RoleValue(*at) for role, name in self.mapped.items() if (at := locate_field(name, row))}
         self.seen.update(found)
-        if len({one.location for one in found.values()}) < len(found):  # the names differ only in letter case
+        if len({field.location for field in found.values()}) < len(found):  # the names differ only in letter case
             raise InputError(f"{where}: got one field for two roles of workload.fields {self.mapped}; expected two")
         return found
 

@@ -105,7 +105,11 @@ def load_records(
     parser = _RecordParser(field, fields)
 
     def parse(members: list[FileEntry]) -> list[Record]:
-        return [parser.parse(row, where, one) for one in members for where, row in _iter_rows(one.path, format, field)]
+        return [
+            parser.parse(row, where, member)
+            for member in members
+            for where, row in _iter_rows(member.path, format, field)
+        ]
 
     with open_splits(spec, validation) as (source, named):
         if not (candidates := _list_record_files(source, format, field, fields)):
@@ -140,7 +144,9 @@ def _select_files(source: Source, files: list[FileEntry], parts: SplitMode) -> t
     check_saved_once(names, source.spec)
     if (named := select_splits(names, source.spec, parts, source.listing.skipped)) is None:
         return files, []
-    training, validation = ([one for one in files if one.name in split] for split in (named.training, named.validation))
+    training, validation = (
+        [file for file in files if file.name in split] for split in (named.training, named.validation)
+    )
     return training, validation
 
 
@@ -182,7 +188,7 @@ class _RecordParser:
         optional = {role: one.value for role, one in roles.optional.items()}
         if "input" in mapped and "input" in optional:
             optional["input"] = str(optional["input"])  # otherwise, the number 0 would count as no input
-        record = _parse_record([one.value for one in roles.required.values()], optional, where)
+        record = _parse_record([field.value for field in roles.required.values()], optional, where)
         if rejected := next((role for role in optional if role in mapped), None):
             raise InputError(
                 f"{where}: got {optional[rejected]!r:.80} for workload.fields.{rejected}, which the record cannot use; "
@@ -190,7 +196,7 @@ class _RecordParser:
                 "response] pairs"
             )
         self._track_fields(row, roles, optional, where)
-        required = [one.location for one in roles.required.values()]
+        required = [field.location for field in roles.required.values()]
         others = {key: x for key, x in row.items() if x is not None and (key,) not in required}
         return record._replace(fields={"file": file.name, "folder": file.name.split("/")[0]} | others)
 
@@ -227,7 +233,7 @@ class _RecordParser:
         if self._field != DEFAULT_TEXT_FIELD:
             raise InputError(f"{where}: got {row!r:.80}; expected an object with {self._field}")
         if roles := self._matcher.match(_fill_nulls(row), where):
-            names = (format_location(one.location) for one in roles.required.values())
+            names = (format_location(field.location) for field in roles.required.values())
             raise InputError(f"{where}: got null in {' or '.join(names)}; expected a value in every record")
         raise create_layout_error(where, row, reads_records=True, mapped=self._matcher.mapped)
 
@@ -240,7 +246,7 @@ def _iter_unused(value: Any, used: Collection[Location], location: Location) -> 
     """Yield the dotted names of the parts of a field that hold text or lists, outside the ``used`` locations."""
     if location in used:
         return
-    entered = {one[len(location)] for one in used if one[: len(location)] == location}
+    entered = {keys[len(location)] for keys in used if keys[: len(location)] == location}
     if entered and isinstance(value, dict):
         for key, inner in value.items():
             yield from _iter_unused(inner, used, (*location, key))
@@ -292,7 +298,7 @@ def _starts_with_record(path: Path, format: str, field: str) -> bool:
         _, row = next(_iter_rows(path, format, field), ("", None))
         # A null counts here, so that the error names its line.
         if isinstance(row, dict) and (roles := matcher.match(_fill_nulls(row), "")):
-            values = [parse_json_cell(one.value) for one in roles.required.values()]
+            values = [parse_json_cell(field.value) for field in roles.required.values()]
             return len(values) > 1 or isinstance(values[0], list)
     return False
 

@@ -199,7 +199,7 @@ def _read_cut(edge: Edge) -> tuple[int, Sequence[range | None]] | None:
     One index that is given as a tensor is None, because its value may be unknown.
     """
     node, kind, shape = edge.node, get_kind(edge.node), edge.shape
-    results = [tuple(one.shape) for one in node._input_metadata]
+    results = [tuple(metadata.shape) for metadata in node._input_metadata]
     if kind == "Index" and len(results[0]) == len(shape):
         changed = [dim for dim, size in enumerate(results[0]) if size != shape[dim]]
         return (changed[0], [None]) if [results[0][dim] for dim in changed] == [1] else None
@@ -214,17 +214,17 @@ def _read_cut(edge: Edge) -> tuple[int, Sequence[range | None]] | None:
     if kind == "Select":
         index = indices[_to_signed(node._saved_index)]
         return dim, [range(index, index + 1)]
-    sizes = [1 if kind == "Unbind" else one[dim] for one in results] * (2 if kind == "Glu" else 1)
+    sizes = [1 if kind == "Unbind" else shape[dim] for shape in results] * (2 if kind == "Glu" else 1)
     return dim, [range(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
 
 
 def _join_slices(slices: Sequence[range | None], count: int) -> list[int]:
     """Return the repeating sizes into which ``slices`` divide ``count`` indices, or nothing if there are none."""
-    known = [one for one in slices if one]
-    if (step := max((one.step for one in known), default=1)) > 1:
+    known = [part for part in slices if part]
+    if (step := max((part.step for part in known), default=1)) > 1:
         alternates = count % step == 0 and set(known) == {range(start, count, step) for start in range(step)}
         return [1] * step if alternates else []
-    bounds = {0, count}.union(*((one.start, one.stop) for one in known))
+    bounds = {0, count}.union(*((part.start, part.stop) for part in known))
     if None in slices:
         others = set(range(count)).difference(*known)
         if len(others) != slices.count(None):

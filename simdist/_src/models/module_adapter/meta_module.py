@@ -159,7 +159,7 @@ class ModuleShapesTask(Task):
         self._loan.activate()
         with support_meta_device(torch.device("meta")):
             _, contents = probe_stages(self, self._module, self._layout, starts, [lambda: nullcontext(self._run)])
-        return [ModuleStage(own, refuse_to_run) for own in contents]
+        return [ModuleStage(layers, refuse_to_run) for layers in contents]
 
     def trace_dtypes(self, dtype: torch.dtype) -> None:
         if dtype == self._traced_dtype:

@@ -61,7 +61,7 @@ class ValidationMetrics:
         Raises:
             InputError: If no batch has labels, or the user's function fails.
         """
-        labeled = (one for one in predictions if not is_unlabeled(one.loss))
+        labeled = (batch for batch in predictions if not is_unlabeled(batch.loss))
         if (first := next(labeled, None)) is None:
             raise InputError(
                 "workload.validation_batches: got validation batches without any label; expected more batches, or "
@@ -72,14 +72,14 @@ class ValidationMetrics:
 
     def score(self, predictions: Iterable[Prediction]) -> Scores:
         """Return the sum and the count of each metric. Losses are weighted by their numbers of labels."""
-        labeled = [one for one in predictions if not is_unlabeled(one.loss)]
-        total = sum(float(one.loss) * one.labels for one in labeled)
-        scores: Scores = {"loss": (total, sum(one.labels for one in labeled))}
+        labeled = [batch for batch in predictions if not is_unlabeled(batch.loss)]
+        total = sum(float(batch.loss) * batch.labels for batch in labeled)
+        scores: Scores = {"loss": (total, sum(batch.labels for batch in labeled))}
         if self._classifies:
-            hits = [x for one in labeled if (x := self._find_hits(one)) is not None]
+            hits = [x for batch in labeled if (x := self._find_hits(batch)) is not None]
             scores["accuracy"] = sum(int(x.sum()) for x in hits), sum(x.numel() for x in hits)
         # A diverged run must end as one, and metrics of libraries raise on NaN.
-        if self._function is not None and all(one.loss.isfinite() for one in labeled):
+        if self._function is not None and all(batch.loss.isfinite() for batch in labeled):
             scores |= {name: (value, 1) for name, value in _call_function(self._function, labeled).items()}
         return scores
 
@@ -121,8 +121,8 @@ def _read_classes(output: Tensor, target: Tensor) -> Tensor | None:
 
 def _call_function(path: str, predictions: Sequence[Prediction]) -> dict[str, float]:
     """Call the user's function once on all examples, because metrics such as F1 are not means over batches."""
-    outputs = tree_map(lambda *parts: _concatenate(parts, 0), *(one.output for one in predictions))
-    targets = tree_map(lambda *parts: _concatenate(parts, IGNORED_LABEL), *(one.target for one in predictions))
+    outputs = tree_map(lambda *parts: _concatenate(parts, 0), *(batch.output for batch in predictions))
+    targets = tree_map(lambda *parts: _concatenate(parts, IGNORED_LABEL), *(batch.target for batch in predictions))
     with seed_global_rngs("metrics"):
         result = call_user_function(path, "workload.metrics", outputs, targets)
     named = result if isinstance(result, Mapping) else {re.split("[:.]", path)[-1]: result}

@@ -68,7 +68,9 @@ def _assign_folders(runs: Sequence[Run], folders: Sequence[Path]) -> dict[Run, l
     by_parent = group_by(folders, lambda folder: os.path.realpath(folder.parent.parent))
     own = {run: by_parent.get(os.path.realpath(run.path), []) for run in runs}
     # A run that was resumed after its retiming has other steps now.
-    return {run: [one for one in own[run] if one.name not in {old.name for old in run.outdated}] for run in runs}
+    return {
+        run: [change for change in own[run] if change.name not in {old.name for old in run.outdated}] for run in runs
+    }
 
 
 def _choose_stored(runs: Sequence[Run]) -> dict[Run, list[Path]]:
@@ -76,7 +78,7 @@ def _choose_stored(runs: Sequence[Run]) -> dict[Run, list[Path]]:
         return {}
     rates: dict[str, dict[Run, dict[float | None, Path]]] = {}
     for run in runs:
-        stored = [(run.conditions, run.path), *((one.conditions, one.path) for one in run.retimed)]
+        stored = [(run.conditions, run.path), *((retimed.conditions, retimed.path) for retimed in run.retimed)]
         for conditions, folder in stored:
             if rate := get_bandwidth(conditions):
                 rates.setdefault(key_without_bandwidth(conditions), {}).setdefault(run, {}).setdefault(rate, folder)
@@ -127,7 +129,9 @@ def describe_unshown_retimings(runs: Sequence[Run]) -> list[str]:
     """Return a note if the runs have retimings under other settings than those at which they are shown."""
     keys: dict[str, None] = {}
     for run in runs:
-        for conditions in {key_without_bandwidth(one.conditions): one.conditions for one in run.retimed}.values():
+        for conditions in {
+            key_without_bandwidth(retimed.conditions): retimed.conditions for retimed in run.retimed
+        }.values():
             settings = [flatten_assumptions(run), flatten_assumptions(run, conditions)]
             keys |= dict.fromkeys(_find_differing_keys(settings))
     if not keys:
@@ -154,8 +158,8 @@ def flatten_assumptions(run: Run, conditions: Mapping[str, Any] | None = None) -
 
 def _find_differing_keys(settings: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the keys whose values differ. Of a section whose classes differ, only the key that selects them counts."""
-    keys = dict.fromkeys(key for one in settings for key in one)
-    differing = [key for key in keys if len({canonical_json(one.get(key)) for one in settings}) > 1]
+    keys = dict.fromkeys(key for config in settings for key in config)
+    differing = [key for key in keys if len({canonical_json(config.get(key)) for config in settings}) > 1]
     selectors = {name: f"{name}.{selector}" for name, selector in _SELECTORS.items()}
     return [key for key in differing if (own := selectors[key.partition(".")[0]]) == key or own not in differing]
 

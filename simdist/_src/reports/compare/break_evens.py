@@ -29,5 +29,7 @@ def list_duels(race: Race, reference: str | None) -> list[Race]:
 
 def find_break_evens(race: Race, reference: str | None) -> list[Crossover]:
     """Return the crossovers below which methods beat ``reference``, the highest first."""
-    found = [one for duel in list_duels(race, reference) for one in duel.crossovers[-1:]]
-    return sorted((one for one in found if one.above == reference and one.low), key=lambda one: -one.rate)
+    found = [crossover for duel in list_duels(race, reference) for crossover in duel.crossovers[-1:]]
+    return sorted(
+        (crossover for crossover in found if crossover.above == reference and crossover.low), key=lambda one: -one.rate
+    )

@@ -130,8 +130,12 @@ def _merge_method(runs: Sequence[Run], definition: Mapping[str, Any]) -> list[Ru
     seeds: dict[int, dict[int, Run]] = {}
     for run in runs:
         seeds.setdefault(run.seed, {})[run.scenario["steps"]] = run
-    common = set.intersection(*({steps for steps, run in one.items() if run.finished} for one in seeds.values()))
-    merged = [_merge_seed([one[steps] for steps in sorted(common) or [min(one)]]) for one in seeds.values()]
+    common = set.intersection(
+        *({steps for steps, run in by_steps.items() if run.finished} for by_steps in seeds.values())
+    )
+    merged = [
+        _merge_seed([by_steps[steps] for steps in sorted(common) or [min(by_steps)]]) for by_steps in seeds.values()
+    ]
     if definition["budgets"] != "auto":
         return merged
     # The search gives slower methods longer budgets, so only at budget 1 have all trained on equally much data.
@@ -141,7 +145,7 @@ def _merge_method(runs: Sequence[Run], definition: Mapping[str, Any]) -> list[Ru
 def _merge_seed(runs: Sequence[Run]) -> Run:
     """Merge runs in ascending order of length, keeping the retimings that all of them have."""
     longest, retimed = runs[-1], []
-    tables = [{canonical_json(one.conditions): one.steps for one in run.retimed} for run in runs]
+    tables = [{canonical_json(retimed.conditions): retimed.steps for retimed in run.retimed} for run in runs]
     for retiming in longest.retimed:
         key = canonical_json(retiming.conditions)
         if all(key in table for table in tables):

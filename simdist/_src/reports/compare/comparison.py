@@ -221,7 +221,7 @@ class Comparison:
     def fixed_upload(self) -> bool:
         """Whether uploads have rates of their own, so that the bandwidths are download rates."""
         networks = (run.conditions["network"] for run in self.shown_runs)
-        return any(one.get("upload") or any(one.get("uploads") or ()) for one in networks)
+        return any(network.get("upload") or any(network.get("uploads") or ()) for network in networks)
 
     @cached_property
     def uncertainty(self) -> Uncertainty:
@@ -238,10 +238,13 @@ class Comparison:
         rates = self.timings.common or (OWN_RATE,)
         if self.lacks_losses:
             steps = [self.data.step_seconds[name] for name, _ in self.data.timed_networks]
-            curves = {label: dict(zip(rates, (one[label] for one in steps), strict=True)) for label in self.first_runs}
+            curves = {
+                label: dict(zip(rates, (by_label[label] for by_label in steps), strict=True))
+                for label in self.first_runs
+            }
             race = Race(rates, curves)
         elif self.target.exists:
-            rated = [one.label for one in self.shown if not one.lacks_loss(self.target.kind)]
+            rated = [method.label for method in self.shown if not method.lacks_loss(self.target.kind)]
             least = {label: dict(zip(rates, np.exp(self.least_log_times[label]), strict=True)) for label in rated}
             reaching = {label: self.time_curves[label] or least[label] for label in self.reaching}
             bounds = {label: one for label, one in least.items() if label not in reaching and one[rates[0]] < math.inf}
@@ -401,9 +404,9 @@ class Comparison:
         """Each seed's log seconds to the target as :attr:`one_site`; empty without one."""
         if (alone := self.one_site) is None:
             return []
-        [method] = [one for one in self.shown if one.label == alone.method]
+        [method] = [method for method in self.shown if method.label == alone.method]
         logs = measure_one_site(method, self.alone[alone.method], np.array([self.target.loss]), self.target.curve)
-        return [float(one[0]) for one in logs.values()]
+        return [float(log_times[0]) for log_times in logs.values()]
 
     @cached_property
     def reaching(self) -> list[str]:
@@ -413,19 +416,21 @@ class Comparison:
     @cached_property
     def upper_bounds(self) -> list[str]:
         """Those of :attr:`reaching`, and one site alone, whose costs to the target are only upper bounds."""
-        labels = [one.label for one in self.shown if one.label in self.reaching and one.starts_below(self.target)]
+        labels = [
+            method.label for method in self.shown if method.label in self.reaching and method.starts_below(self.target)
+        ]
         alone = self.one_site
         return [*labels, alone.label] if alone and (alone.method in labels or alone.rivals) else labels
 
     @cached_property
     def time_curves(self) -> dict[str, TimeCurve]:
         """The mean time to the target by bandwidth, for each method in :attr:`reaching`."""
-        logs = {one: self.mean_log_times[one.label] for one in self.shown if one.label in self.reaching}
-        return {one.label: self.timings.build_time_curve(one, self.target, logs[one]) for one in logs}
+        logs = {method: self.mean_log_times[method.label] for method in self.shown if method.label in self.reaching}
+        return {method.label: self.timings.build_time_curve(method, self.target, logs[method]) for method in logs}
 
     def read_bytes(self, column: Callable[[Run], Column]) -> dict[str, Readings]:
         """Return the logarithms of each method's cumulative bytes ``column`` at the target."""
-        return {one.label: read_target_costs(one, self.target, column) for one in self.shown}
+        return {method.label: read_target_costs(method, self.target, column) for method in self.shown}
 
 
 def _select(times: Mapping[str, Mapping[int, Column]], index: int | list[int]) -> dict[str, dict[int, Column]]:
@@ -476,7 +481,7 @@ def compare_by_rung(
     races = [*rungs.values()] or [compare_race(runs, paths)]
     whole = replace(races[-1], rungs=rungs, unfinished=find_unfinished(paths)) if rungs else races[0]
     # With `by`, the settings of one method may be on several meshes.
-    if any(len({get_mesh_shape(one.runs[0]) for one in method.settings}) > 1 for method in whole.methods):
+    if any(len({get_mesh_shape(setting.runs[0]) for setting in method.settings}) > 1 for method in whole.methods):
         return whole
     found = find_mesh_series({race.rung: race.methods for race in races})
     by_workers = {title: _compare_sizes(sizes, races) for title, sizes in found.items()}

@@ -67,7 +67,9 @@ class ComparisonData:
     @cached_property
     def well_tuned(self) -> bool:
         """Whether every method was tuned on several seeds, with an untied optimum inside its tuning grid."""
-        known = {label for one in self.tunings for label, tuned in one.data.methods.items() if tuned.is_clear_optimum}
+        known = {
+            label for tuning in self.tunings for label, tuned in tuning.data.methods.items() if tuned.is_clear_optimum
+        }
         return known >= {method.label for method in self.shown}
 
     @cached_property
@@ -92,7 +94,9 @@ class ComparisonData:
     def step_seconds(self) -> dict[str, dict[str, float]]:
         """Mean simulated seconds per step, as network name -> method -> seconds, on :attr:`timed_networks`."""
         return {
-            name: {one.label: fmean(mean_step_seconds(run, steps[run]) for run in one.runs) for one in self.shown}
+            name: {
+                method.label: fmean(mean_step_seconds(run, steps[run]) for run in method.runs) for method in self.shown
+            }
             for name, steps in self.timed_networks
         }
 
@@ -109,12 +113,12 @@ class ComparisonData:
     @property
     def ranks_final_losses(self) -> bool:
         """Whether the methods trained the same model on equally much of the same data."""
-        return not (self.mixes_data or any(one.condition in (MODEL, TOKENS) for one in self.differences))
+        return not (self.mixes_data or any(difference.condition in (MODEL, TOKENS) for difference in self.differences))
 
     @property
     def mixes_problems(self) -> bool:
         """Whether the methods ran on different models or hardware, so that only a given target names a winner."""
-        return any(one.changes_problem for one in self.differences)
+        return any(difference.changes_problem for difference in self.differences)
 
     @cached_property
     def traffic(self) -> dict[str, dict[str, float]]:

@@ -162,7 +162,9 @@ def _read_values(rivals: Mapping[str, Rival], condition: Condition, quantity: st
     for label, rival in rivals.items():
         value = rival.facts.get(condition, {}).get(quantity)
         if isinstance(value, Amount):
-            close = [one for one in amounts if math.isclose(one.value, value.value, rel_tol=condition.tolerance)]
+            close = [
+                amount for amount in amounts if math.isclose(amount.value, value.value, rel_tol=condition.tolerance)
+            ]
             amounts.append(close[0] if close else value)
             texts[label] = str(amounts[-1])
         elif value is not None:

@@ -89,7 +89,7 @@ def measure_uncertainty_at_size(
     """
     readings = {method: _read(extrapolate(one, parameters)) for method, one in multipliers.items()}
     noise = measure_uncertainty(readings, confidence=COVERAGE)
-    baseline = next(one for one in multipliers.values() if one.is_baseline)
+    baseline = next(multiplier for multiplier in multipliers.values() if multiplier.is_baseline)
     if baseline.parameters in (None, parameters):
         return noise
     measured = {method: one if one.parameters else baseline for method, one in multipliers.items()}

@@ -164,7 +164,7 @@ class _Fitter:
             planes = [self._lower_tangent(*pair, known) for pair in zip(tangents, touched, strict=True)]
             patch = Patch(borders, np.array(planes))
             checks = chain(known, self._list_checks(patch))
-            if (link := next((one for one in checks if self._compare(patch, one).any()), None)) is None:
+            if (link := next((check for check in checks if self._compare(patch, check).any()), None)) is None:
                 return patch
             if link in touched:
                 break

@@ -84,12 +84,12 @@ def measure_link_use(
     distinct = {id(step): step for step in steps[len(steps) // 2 :]}.values()
     sending = (step for step in distinct if any(_count_bytes(op) for wave in step for op in wave))
     choices = [
-        [graphs.build(step, one) for one in list_policies(overlap, step)] for step in islice(sending, _MAX_STEPS)
+        [graphs.build(step, policy) for policy in list_policies(overlap, step)] for step in islice(sending, _MAX_STEPS)
     ]
     if not choices:
         return LinkUse()
     total = sum(_count_task_bytes(task) for graph, *_ in choices for task in graph.tasks)
-    chained = sum(min(max(_accumulate(graph, _count_task_bytes, sum)) for graph in own) for own in choices)
+    chained = sum(min(max(_accumulate(graph, _count_task_bytes, sum)) for graph in options) for options in choices)
     parallel = network.parallel_connections or 1.0
     return LinkUse(_overlaps_backward(choices[-1][-1]), parallel * total / chained, parallel)
 

@@ -57,7 +57,7 @@ def list_timed_methods(comparison: Comparison) -> list[Method]:
     if len(comparison.timings.common) < 2 or not comparison.has_simulated_time:
         return []
     kind = comparison.target.kind
-    return [one for one in comparison.methods if all(len(loss_curve(run.steps, kind)[0]) for run in one.runs)]
+    return [method for method in comparison.methods if all(len(loss_curve(run.steps, kind)[0]) for run in method.runs)]
 
 
 def choose_time_limit(comparison: Comparison) -> float:
@@ -97,7 +97,7 @@ def measure_losses(comparison: Comparison, method: Method, limit: float, rates: 
 def measure_one_site_loss(comparison: Comparison, limit: float) -> dict[str, ReachedLosses]:
     """Return the label and loss of the method that is best on one site within ``limit``; empty if none has a loss."""
     found = {}
-    for method in (one for one in list_timed_methods(comparison) if one.label in comparison.alone):
+    for method in (method for method in list_timed_methods(comparison) if method.label in comparison.alone):
         times = {"simulated_seconds": comparison.alone[method.label].seconds, UNSENT_SECONDS: np.zeros(1)}
         own = _read_losses([{run: {**run.steps, **times} for run in method.runs}], limit, comparison.target.kind)
         if np.isfinite(own.losses.mean[0]):
@@ -126,5 +126,5 @@ def _read_losses(networks: Sequence[Mapping[Run, StepColumns]], limit: float, ki
 
     seconds = np.array([limit])
     losses = [[find_best_losses(steps, seconds, kind)[0] for steps in tables.values()] for tables in networks]
-    finals = [all(is_final(*one) for one in tables.items()) for tables in networks]
+    finals = [all(is_final(*item) for item in tables.items()) for tables in networks]
     return ReachedLosses(mean_over_seeds(np.transpose(losses)), np.array(finals))

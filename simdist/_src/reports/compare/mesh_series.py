@@ -50,14 +50,14 @@ def _get_shape(method: Method) -> MeshShape:
 def _find_mesh_keys(meshes: Sequence[object], settings: Sequence[Mapping[str, Any]]) -> set[str]:
     """Return the keys that have a single value on each mesh."""
     pairs = [*zip(meshes, settings, strict=True)]
-    keys = {key for one in settings for key in one}
+    keys = {key for config in settings for key in config}
     return {key for key in keys if len({(mesh, canonical_json(one.get(key))) for mesh, one in pairs}) == len({*meshes})}
 
 
 def _group_rungs(methods: Mapping[Rung | None, Sequence[Method]]) -> dict[str, list[Method]]:
     """Pool the methods of the rungs that differ only in their mesh, and in settings that change along with it."""
     positions = [rung.position if rung else {} for rung in methods]
-    paired = _find_mesh_keys([frozenset(map(_get_shape, own)) for own in methods.values()], positions)
+    paired = _find_mesh_keys([frozenset(map(_get_shape, runs)) for runs in methods.values()], positions)
     families: dict[str, list[Method]] = {}
     for position, own in zip(positions, methods.values(), strict=True):
         title = format_position({key: value for key, value in position.items() if key not in paired})
@@ -82,10 +82,10 @@ def _name_across_meshes(shapes: Sequence[MeshShape], settings: Sequence[Mapping[
         return len({*zip(names, shapes, strict=True)}) == len(names)
 
     def name_without(keys: set[str]) -> list[str]:
-        kept = [{key: value for key, value in one.items() if key not in keys} for one in settings]
+        kept = [{key: value for key, value in config.items() if key not in keys} for config in settings]
         return [identity.method for identity in identify_runs(kept)]
 
-    labels = [str(one.get("label") or "") for one in settings]
+    labels = [str(config.get("label") or "") for config in settings]
     spans_meshes = len({*zip(labels, shapes, strict=True)}) > len({*labels})
     if spans_meshes and all(labels) and is_distinct(labels):
         return labels

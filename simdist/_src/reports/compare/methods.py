@@ -186,8 +186,8 @@ def find_lowest_losses(methods: Sequence[Method], kind: CurveKind) -> dict[str, 
     for method in methods:
         curves = [loss_curve(run.steps, kind)[1] for run in method.runs]
         finished = all(run.finished and not run.diverged for run in method.runs)
-        if finished and all(len(one) == 1 or (len(one) and one[-1] < one[0]) for one in curves):
-            best[method.label] = max(float(np.nanmin(one)) for one in curves)
+        if finished and all(len(curve) == 1 or (len(curve) and curve[-1] < curve[0]) for curve in curves):
+            best[method.label] = max(float(np.nanmin(curve)) for curve in curves)
     return best
 
 

@@ -41,7 +41,7 @@ def parse_target(text: str, runs: Sequence[Run]) -> Target:
     column, known = f"val_{name}", list_metrics(runs)
     lacking = [run for run in runs if column not in known or (run.finished and column not in run.steps)]
     if lacking:
-        others = ", ".join(Metric(one).name for one in list_metrics(lacking[:1])) or "none; see workload.metrics"
+        others = ", ".join(Metric(column).name for column in list_metrics(lacking[:1])) or "none; see workload.metrics"
         raise InputError(
             f"--target: got {text}, but {lacking[0].label} has no metric {name!r}; expected a loss as a plain number, "
             f"or a metric that it recorded ({others})"

@@ -50,12 +50,12 @@ def find_near_misses(comparison: Comparison) -> dict[str, NearMiss]:
 
 def list_misses(comparison: Comparison) -> dict[str, str]:
     """Return every method that has losses but no time to the target, as label -> ``diverged`` or ``not reached``."""
-    rated = (one for one in comparison.shown if not one.lacks_loss(comparison.target.kind))
+    rated = (method for method in comparison.shown if not method.lacks_loss(comparison.target.kind))
     reaching = comparison.reaching if comparison.target.exists else ()
     return {
-        one.label: _DIVERGED if any(run.diverged for run in one.runs) else "not reached"
-        for one in rated
-        if one.label not in reaching and (comparison.target.exists or any(run.diverged for run in one.runs))
+        method.label: _DIVERGED if any(run.diverged for run in method.runs) else "not reached"
+        for method in rated
+        if method.label not in reaching and (comparison.target.exists or any(run.diverged for run in method.runs))
     }
 
 

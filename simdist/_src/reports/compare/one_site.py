@@ -95,7 +95,9 @@ def find_reference(
     if not seconds:
         return None
     best = min(seconds, key=seconds.__getitem__)
-    sending = [one.label for one in methods if curves.get(one.label) and one.runs[0].bottleneck_bytes_per_step != 0]
+    sending = [
+        method.label for method in methods if curves.get(method.label) and method.runs[0].bottleneck_bytes_per_step != 0
+    ]
     rates = [find_break_even([*curves[label]], np.array([*curves[label].values()]), seconds[best]) for label in sending]
     rate = min(rates, default=math.inf)
     bounded = (method.label for method in methods if method.label in seconds and method.starts_below(target))

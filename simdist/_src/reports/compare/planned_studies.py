@@ -87,7 +87,7 @@ def describe_few_rounds(methods: Iterable[Method], reaching: Collection[str]) ->
     for method in methods:
         run = method.runs[0]
         every = run.scenario.get("schedule", {}).get("every")
-        if not isinstance(every, int) or every < 2 or any(one.diverged for one in method.runs):
+        if not isinstance(every, int) or every < 2 or any(run.diverged for run in method.runs):
             continue
         if (rounds := int(run.steps["step"][-1]) // every) < FEW_ROUNDS:
             (reached if method.label in reaching else missed).append(f"{quote_label(method.label)} ({rounds} rounds)")

@@ -35,8 +35,8 @@ def describe_privacy(runs: Sequence[Run]) -> str:
     """Return the range of the runs' epsilons with their deltas, or an empty string if no run is private."""
     if not (known := sorted(filter(None, (find_guarantee([run]) for run in runs)))):
         return "no epsilon" if any(map(is_private, runs)) else ""
-    epsilons = " to ".join(dict.fromkeys(format_epsilon(one.epsilon) for one in (known[0], known[-1])))
-    deltas = join_words([f"{delta:g}" for delta in sorted({one.delta for one in known})], "or")
+    epsilons = " to ".join(dict.fromkeys(format_epsilon(guarantee.epsilon) for guarantee in (known[0], known[-1])))
+    deltas = join_words([f"{delta:g}" for delta in sorted({guarantee.delta for guarantee in known})], "or")
     scope = f" in {len(known)} of {len(runs)} runs" if len(known) < len(runs) else ""
     return f"epsilon {epsilons} at delta {deltas}{scope}"
 

@@ -105,7 +105,7 @@ class Race:
         best = self._ranking.values.round(9).argmin(axis=0)
         changes = [(at, best[at], best[at + 1]) for at in np.flatnonzero(np.diff(best)).tolist()]
         found = (self._bound_crossover(at, *pair) for at, *pair in changes if not self._ranking.find_bound(*pair))
-        return [one for one in found if one.low or one.high]
+        return [span for span in found if span.low or span.high]
 
     def _bound_crossover(self, at: int, below: int, above: int) -> Crossover:
         """Return the crossover between the grid's points ``at`` and ``at + 1``, given the indices of two choices."""
@@ -160,8 +160,8 @@ class Race:
 
         def can_join(*pair: _Stretch) -> bool:
             """A tie on one site alone stays apart, because the choices across sites may be far slower there."""
-            alone = {all(self._ranking.names[index] in self.one_site for index in one.leaders) for one in pair}
-            return all(one.is_tie for one in pair) and len(alone) == 1
+            alone = {all(self._ranking.names[index] in self.one_site for index in stretch.leaders) for stretch in pair}
+            return all(stretch.is_tie for stretch in pair) and len(alone) == 1
 
         # Near its margin, a lead can decide only around a simulated bandwidth, where no interpolation adds an error.
         for at in reversed(range(1, len(stretches) - 1)):
@@ -187,7 +187,7 @@ class Race:
         undecided = tuple(ranking.names[at] for at in np.flatnonzero(ranking.is_undecided[:, points].any(axis=1)))
         regret = 0.0
         if stretch.is_tie:
-            first -= any(one.last == first - 1 and not one.is_tie for one in stretches)
+            first -= any(stretch.last == first - 1 and not stretch.is_tie for stretch in stretches)
             last = min(last + 1, len(self.grid) - 1)
             regret = max(float(ranking.measure_regret(index)[first : last + 1].max()) for index in leaders)
         alone = tuple(label for label in labels if label in self.one_site)

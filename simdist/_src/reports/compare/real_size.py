@@ -235,7 +235,9 @@ class RealSizeComparison:
     @property
     def token_note(self) -> str:
         """A sentence on where each method's tokens come from, which is why a ranking may name another winner."""
-        is_given = any(one.source == "given" and not one.is_baseline for one in self.multipliers.values())
+        is_given = any(
+            multiplier.source == "given" and not multiplier.is_baseline for multiplier in self.multipliers.values()
+        )
         source = "the given multipliers" if is_given else "the tokens that the study measured for each method"
         return f"These times use {source}; plan --compare assumes equal tokens."
 
@@ -276,7 +278,7 @@ class RealSizeComparison:
     @property
     def _proviso(self) -> str:
         """A clause on what a verdict assumes beyond its intervals."""
-        is_given = any(not one.parameters for one in self.multipliers.values())
+        is_given = any(not multiplier.parameters for multiplier in self.multipliers.values())
         assumed = ["token multipliers"] * is_given + ["assumed bytes"] * bool(self.assumed_traffic)
         return f", if the {' and the '.join(assumed)} hold" if assumed else ""
 
@@ -332,8 +334,8 @@ class RealSizeComparison:
     @property
     def conclusion(self) -> str:
         """The verdict as lines of text."""
-        width = max(len(one.span) for one in self.ranges)
-        rows = [f"  {one.span:{width}}  {' '.join(self.describe_range(one))}" for one in self.ranges]
+        width = max(len(span.span) for span in self.ranges)
+        rows = [f"  {span.span:{width}}  {' '.join(self.describe_range(span))}" for span in self.ranges]
         lead = f"Fastest for {self.model} to {self.goal}, by bandwidth of the link between sites:"
         verdict = [self.describe_own_link(), *self.omissions, lead, *rows, self.batch_note]
         return "\n".join(filter(None, [self.token_note, *self.condition_notes, *verdict, self.extrapolation]))
@@ -361,8 +363,8 @@ class RealSizeComparison:
                 for method, one in self.carried_over.items()
             },
             "larger_batch": self.larger_batch and self.larger_batch._export_ranges(),
-            "fastest": [export_range(one, self._measure_margin(one)) for one in self.ranges],
-            "crossovers": [one.to_dict() for one in self.race.crossovers],
+            "fastest": [export_range(span, self._measure_margin(span)) for span in self.ranges],
+            "crossovers": [crossover.to_dict() for crossover in self.race.crossovers],
             "multipliers": {method: self._export_multiplier(method) for method in self.multipliers},
             "plans": {label: self._export_choice(label) for label in self.choices},
             "notices": [*self.notes],
@@ -380,7 +382,7 @@ class RealSizeComparison:
 
     def _export_ranges(self) -> dict[str, Any]:
         plans = {label: self._export_choice(label) for label in self.choices}
-        return {"fastest": [export_range(one, None) for one in self.ranges], "plans": plans}
+        return {"fastest": [export_range(span, None) for span in self.ranges], "plans": plans}
 
     def _export_choice(self, label: str) -> dict[str, Any]:
         data = self.choices[label]._asdict()
@@ -393,7 +395,7 @@ class RealSizeComparison:
 
 
 def _format_span(*seconds: float) -> str:
-    return " to ".join(f"{float(f'{one / SECONDS_PER_DAY:.3g}'):,g}" for one in seconds)
+    return " to ".join(f"{float(f'{value / SECONDS_PER_DAY:.3g}'):,g}" for value in seconds)
 
 
 def _finite(value: float) -> float | None:

@@ -58,7 +58,7 @@ def find_run_differences(
 def _describe_models(runs: Mapping[str, Run]) -> dict[str, dict[str, Any]]:
     """Return the recorded size of each run, and the workload settings that all of them have."""
     settings = {label: flatten_config({"workload": run.scenario.get("workload") or {}}) for label, run in runs.items()}
-    shared = [key for key in next(iter(settings.values()), ()) if all(key in one for one in settings.values())]
+    shared = [key for key in next(iter(settings.values()), ()) if all(key in config for config in settings.values())]
     facts = {}
     for label, run in runs.items():
         facts[label] = {
@@ -125,7 +125,7 @@ def _describe_layout(run: Run) -> dict[str, Any]:
 def _describe_tuning(method: Method, tunings: Sequence[TuningRecord]) -> str:
     """Return how far the search for a method's hyperparameters went, in a study or among its own runs."""
     label = method.runs[0].scenario.get("label")
-    records = [tuned for one in tunings for name, tuned in one.data.methods.items() if name == label]
+    records = [tuned for tuning in tunings for name, tuned in tuning.data.methods.items() if name == label]
     searched = [tuned for tuned in records if len(tuned.trials) > 1]
     if not searched and len(method.settings) == 1:
         return "none"

@@ -58,7 +58,7 @@ def split_rungs(runs: Sequence[Run]) -> list[Rung]:
     if len({(group[0].summary.get(SIZE), get_data_hash(group[0])) for group in groups}) < 2:
         return []
     # If the sizes do not have the same rivals, the model is a part of the methods that are being compared.
-    methods = [{one.method for one in identify_runs([run.scenario for run in group])} for group in groups]
+    methods = [{identity.method for identity in identify_runs([run.scenario for run in group])} for group in groups]
     if len(set.intersection(*methods)) < 2:
         return []
     return _build_rungs(groups, [key for run in runs for key in _select_model_settings(run)], [None] * len(groups))
@@ -122,7 +122,7 @@ def _find_varied_settings(groups: Sequence[Sequence[Run]], keys: Sequence[str]) 
     shared = [label for label in by_label[0] if all(label in settings for settings in by_label)]
     varied = {}
     for section in dict.fromkeys(keys):
-        names = (name for settings in by_label for own in settings.values() for name in own)
+        names = (name for settings in by_label for names in settings.values() for name in names)
         for key in dict.fromkeys(name for name in names if is_within(name, [section])):
             rows = [[settings[label].get(key) for settings in by_label] for label in shared]
             values = max(rows, key=_count_distinct, default=[])

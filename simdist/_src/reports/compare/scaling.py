@@ -54,9 +54,9 @@ class ScalingSeries:
         """Up to three bandwidths that all sizes have, by name, or else None for each run's own network."""
         # Without bytes on the slow links, as on one site, a time holds at every bandwidth.
         rates = [
-            {*own.timings.common}
-            for own in self.sizes.values()
-            if any(run.bottleneck_bytes_per_step != 0 for run in own.shown_runs)
+            {*size.timings.common}
+            for size in self.sizes.values()
+            if any(run.bottleneck_bytes_per_step != 0 for run in size.shown_runs)
         ]
         common = Timings({}, tuple(sorted(set.intersection(*rates))) if rates else (), {})
         return {rate_label(rate): rate for rate in common.panel_bandwidths()} or {OWN_NETWORK: None}
@@ -82,7 +82,7 @@ class ScalingSeries:
         The kinds are ``total``, and ``slow-link`` if that is known on all sizes.
         """
         sent = {workers: own.data.traffic for workers, own in self.sizes.items()}
-        kinds = [kind for kind in ("total", "slow-link") if all(kind in own for own in sent.values())]
+        kinds = [kind for kind in ("total", "slow-link") if all(kind in kinds for kinds in sent.values())]
         return {
             kind: {label: {at: sent[at][kind][label] / at for at in line} for label, line in self.lines.items()}
             for kind in kinds

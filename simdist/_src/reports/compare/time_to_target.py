@@ -45,10 +45,10 @@ def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
             for method in comparison.shown
         },
         "fastest": [
-            {"from": one.low, "to": one.high, "run": one.labels[0], "tied": [*one.labels[1:]]}
-            for one in comparison.ranges
+            {"from": span.low, "to": span.high, "run": span.labels[0], "tied": [*span.labels[1:]]}
+            for span in comparison.ranges
         ],
-        "crossovers": [one.to_dict() for one in comparison.race.crossovers if comparison.ranges],
+        "crossovers": [crossover.to_dict() for crossover in comparison.race.crossovers if comparison.ranges],
         "coverage": comparison.uncertainty.coverage,
     }
 

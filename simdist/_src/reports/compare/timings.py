@@ -60,7 +60,9 @@ class Timings:
         logs = {}
         for rate in self.probes.get(method.runs[0], {}):
             tables = [self.probes[run][rate] for run in method.runs]
-            logs[rate] = np.log([value_at_targets(one, read_paid_seconds(one, kind), targets, kind) for one in tables])
+            logs[rate] = np.log(
+                [value_at_targets(table, read_paid_seconds(table, kind), targets, kind) for table in tables]
+            )
         return logs
 
     def build_time_curve(self, method: Method, target: Target, logs: Column) -> TimeCurve:
@@ -143,8 +145,8 @@ def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
 def list_retimings(run: Run) -> dict[float, Retiming]:
     """Return the retimings that change a run's bandwidth and nothing else, by bandwidth."""
     key = key_without_bandwidth(run.conditions)
-    others = (one for one in run.retimed[::-1] if one.bandwidth != run.bandwidth)
-    return {one.bandwidth: one for one in others if key_without_bandwidth(one.conditions) == key}
+    others = (retimed for retimed in run.retimed[::-1] if retimed.bandwidth != run.bandwidth)
+    return {retimed.bandwidth: retimed for retimed in others if key_without_bandwidth(retimed.conditions) == key}
 
 
 def list_bandwidths(run: Run) -> dict[float, StepColumns]:

@@ -79,10 +79,10 @@ def choose_reference(comparison: Comparison) -> tuple[Target, float]:
     if not target.by_hand and _get_source(baseline) == "budgets":
         target = _aim_at_unit_budget(baseline, target)
         return target, _measure(baseline, tokens, target, 1.0).value
-    for one in filter(None, [target, comparison.baseline_target]):
-        needed = _measure(baseline, tokens, one, 1.0)
+    for goal in filter(None, [target, comparison.baseline_target]):
+        needed = _measure(baseline, tokens, goal, 1.0)
         if needed.bound is None:
-            return one, needed.value
+            return goal, needed.value
     final = max(final_loss(run, target.kind) for run in baseline.runs)
     example = f", such as --target {round_target_up(final):.4g}" if math.isfinite(final) else ""
     raise InputError(
@@ -129,7 +129,7 @@ def _measure(method: Method, tokens: Mapping[Run, Column], target: Target, unit:
         needed = target.find_value(run.steps, tokens[run])
         by_seed[run.seed] = needed / unit
         # No number of tokens would have helped a run that diverged, so its early end must not look like an advantage.
-        tried = max(own[-1] for own in tokens.values()) if run.diverged else tokens[run][-1]
+        tried = max(counts[-1] for counts in tokens.values()) if run.diverged else tokens[run][-1]
         limits.append(min(needed, tried) / unit)
     limit = geometric_mean(limits)
     if math.inf in by_seed.values():

@@ -86,7 +86,7 @@ def read_costs(
     with np.errstate(divide="ignore"):
         # No number of steps would have helped a run that diverged.
         limits = {run.seed: np.log(total(run)) + (math.inf if run.diverged else 0.0) for run in method.runs}
-    curves = ((run.seed, *(one.tobytes() for one in loss_curve(run.steps, kind))) for run in method.runs)
+    curves = ((run.seed, *(array.tobytes() for array in loss_curve(run.steps, kind))) for run in method.runs)
     overshoot = np.mean([measure_overshoot(run.steps, targets, kind) for run in method.runs], axis=0)
     return Readings(logs, hash(tuple(curves)), limits, is_read_mid_schedule(method.runs[0]), overshoot)
 
@@ -117,7 +117,7 @@ def measure_uncertainty(
         if one.training != other.training:  # equal losses need equally many steps, however many those are
             overshoots[row, column] = other.overshoot
             overshoots[column, row] = one.overshoot
-    coverage = confidence if all(len(one.by_seed) > 1 for one in values) else None
+    coverage = confidence if all(len(value.by_seed) > 1 for value in values) else None
     return Uncertainty({label: index for index, label in enumerate(readings)}, half_widths, coverage, overshoots)
 
 

@@ -78,7 +78,7 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
     messages += _attribute_notes({run: run.summary.get("notes", ()) for run in runs})
     messages += describe_training_notes(trained)
     for run in runs:
-        samples = [run.summary.get("estimated_from_steps"), *(one.estimated_from_steps for one in run.retimed)]
+        samples = [run.summary.get("estimated_from_steps"), *(retimed.estimated_from_steps for retimed in run.retimed)]
         messages += [f"{run.label}: {note}." for note in describe_estimate(min(filter(None, samples), default=None))]
     edited = [run for run in runs if run.scenario_edited]
     messages += _warn(edited, "scenario.yaml was changed after the run: {}. The settings shown may not be those used.")
@@ -134,7 +134,7 @@ def explain_one_replica(runs: Mapping[str, Run]) -> list[str]:
 def _attribute_notes(notes: Mapping[Run, Sequence[str]]) -> list[str]:
     """Return each distinct note once, after the names of the runs that have it."""
     messages = []
-    for note in dict.fromkeys(note for own in notes.values() for note in own):
+    for note in dict.fromkeys(note for texts in notes.values() for note in texts):
         text = "".join(letter if letter.isprintable() else " " for letter in note)
         runs = [run for run in notes if note in notes[run]]
         messages.append(f"{_labels(runs)}: {text.removesuffix('.')}.")
@@ -203,7 +203,9 @@ def list_caveats(
     caveats = _list_script_caveats(shown, target) if _has_external_losses(shown) else []
     caveats += list_budget_caveats([run for method in shown for run in method.runs])
     caveats += list_privacy_caveats(shown)
-    if unsent := [one.label for one in shown if target.curve != "training" and _scores_unsent_average(one.runs[0])]:
+    if unsent := [
+        method.label for method in shown if target.curve != "training" and _scores_unsent_average(method.runs[0])
+    ]:
         caveats.append(
             f"Validation scored an average of replicas that no worker held: {list_labels(unsent)}. Times to the target "
             "include its exchange, which the loss curves do not. evaluation.of=each scores the replicas themselves."

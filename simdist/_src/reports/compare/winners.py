@@ -35,7 +35,7 @@ def list_winners(comparison: Comparison, with_one_site: bool = True) -> list[Fas
     if not count_choices(comparison):
         return []
     ranges = (comparison.race if with_one_site else comparison.race_across_sites).ranges
-    return ranges if comparison.timings.common else [replace(one, low=math.nan, high=math.nan) for one in ranges]
+    return ranges if comparison.timings.common else [replace(span, low=math.nan, high=math.nan) for span in ranges]
 
 
 def name_choice(comparison: Comparison, label: str) -> str:
@@ -77,7 +77,8 @@ def _measure_shift(comparison: Comparison, other: Comparison) -> _Shift | None:
     if not _have_shared_order(list_winners(comparison), list_winners(other)):
         return None
     stated, varied = (
-        {(one.end.below, one.end.above): one.end.rate for one in own.ranges if one.end} for own in (comparison, other)
+        {(span.end.below, span.end.above): span.end.rate for span in compared.ranges if span.end}
+        for compared in (comparison, other)
     )
     pairs = [(rate, varied[labels]) for labels, rate in stated.items() if labels in varied]
     return max((_Shift(max(pair) / min(pair), *pair) for pair in pairs), default=_Shift())
@@ -138,5 +139,9 @@ def _join_names(names: Sequence[str]) -> str:
 
 def describe_untested(comparison: Comparison) -> list[str]:
     """Return sentences on the assumptions that could not be tested."""
-    obstacles = {one.name: one.obstacle for one in comparison.alternatives if one.comparison is None}
+    obstacles = {
+        alternative.name: alternative.obstacle
+        for alternative in comparison.alternatives
+        if alternative.comparison is None
+    }
     return [f"Not tested {_join_names(names)}, because {why}." for why, names in group_by_reason(obstacles).items()]

@@ -41,7 +41,11 @@ def draw_time_vs_bandwidth(comparison: Comparison) -> ReportFigure:
     if reason:
         return ReportFigure("time_vs_bandwidth", title, "", None, reason)
     caption = f"Lower is faster.{_describe_marks(comparison)}"
-    missed = [one.label for one in comparison.shown if one.label not in reached and not one.lacks_loss(target.kind)]
+    missed = [
+        method.label
+        for method in comparison.shown
+        if method.label not in reached and not method.lacks_loss(target.kind)
+    ]
     if missed:
         caption += f" Not reached by every seed of: {list_labels(missed)}."
     return ReportFigure("time_vs_bandwidth", title, caption, plot_time_vs_bandwidth(comparison), names_winner=True)

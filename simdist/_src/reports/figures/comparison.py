@@ -114,7 +114,7 @@ def draw_selected(
 def write_footnote(drawn: ReportFigure, comparison: Comparison) -> str:
     """Return where a figure's data come from, its unequal conditions, and what a winner's time assumes."""
     if drawn.name == LADDER_FIGURE:
-        notes = (summarize_differences(own.data.differences) for own in comparison.rungs.values())
+        notes = (summarize_differences(at_rung.data.differences) for at_rung in comparison.rungs.values())
         return "; ".join(filter(None, dict.fromkeys([comparison.origin, *notes])))
 
     def summarize(own: Comparison) -> str:
@@ -125,7 +125,7 @@ def write_footnote(drawn: ReportFigure, comparison: Comparison) -> str:
     if drawn.name in SCALING_FIGURES:
         all_series = list_scaling_series(comparison)
         parts = [comparison.origin, *map(summarize_size_differences, all_series)]
-        sizes = [own for series in all_series for own in series.sizes.values()]
+        sizes = [size for series in all_series for size in series.sizes.values()]
         parts.append(summarize(max(reversed(sizes), key=lambda own: len(own.data.differences))))
     else:
         parts = [comparison.rung.label if comparison.rung else "", comparison.origin, summarize(comparison)]
@@ -360,7 +360,7 @@ def _limit(draw: Callable[[Comparison], ReportFigure]) -> Callable[[Comparison],
 
 
 def _draw_limited(comparison: Comparison, draw: Callable[[Comparison], Iterable[ReportFigure]]) -> list[ReportFigure]:
-    return [replace(one, selection=describe_drawn(comparison)) for one in draw(select_drawn(comparison))]
+    return [replace(drawn, selection=describe_drawn(comparison)) for drawn in draw(select_drawn(comparison))]
 
 
 #: the figures that need only the runs, in report order

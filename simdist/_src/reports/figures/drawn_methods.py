@@ -26,10 +26,12 @@ def select_drawn(comparison: Comparison) -> Comparison:
         if comparison.one_site:
             labels.add(comparison.one_site.method)
         gaps = _measure_gaps(comparison)
-        others = [one for one in comparison.shown if one.label not in labels]
+        others = [method for method in comparison.shown if method.label not in labels]
         others.sort(key=lambda one: (gaps.get(one.label, math.inf), one.settings[0].loss))
-        labels.update(one.label for one in others[: max(0, MAX_SHOWN_METHODS - len(labels))])
-        _drawn[comparison] = replace(comparison, shown=[one for one in comparison.shown if one.label in labels])
+        labels.update(method.label for method in others[: max(0, MAX_SHOWN_METHODS - len(labels))])
+        _drawn[comparison] = replace(
+            comparison, shown=[method for method in comparison.shown if method.label in labels]
+        )
     return _drawn[comparison]
 
 

@@ -65,7 +65,9 @@ def plot_partitions(partitions: Mapping[str, DataPartition]) -> Figure:
         sizes = np.array([shard.size for shard in partition.shards])
         rows, left = np.arange(len(sizes)), np.zeros(len(sizes))
         axes.barh(rows, sizes, color=_OTHER_COLOR)
-        for name, shares in zip(partition.groups, np.array([one.shares for one in partition.shards]).T, strict=False):
+        for name, shares in zip(
+            partition.groups, np.array([shard.shares for shard in partition.shards]).T, strict=False
+        ):
             if name in colors:
                 held = shares > 0
                 axes.barh(rows[held], (shares * sizes)[held], left=left[held], color=colors[name])

@@ -42,7 +42,7 @@ def draw_ladder(comparison: Comparison) -> ReportFigure:
         return ReportFigure(LADDER_FIGURE, title, "", None, "no rung has a loss at which to count tokens")
     figure = plot_multipliers(multipliers, assign_styles(comparison), get_baseline(comparison).label)
     caption = "Lower is better. Lines join the geometric means, and dots are single seeds."
-    if any(one.bound for own in multipliers.values() for one in own.values()):
+    if any(multiplier.bound for by_rung in multipliers.values() for multiplier in by_rung.values()):
         caption += " An arrow marks a bound: the multiplier lies beyond the tokens that were tried."
     return ReportFigure(LADDER_FIGURE, title, caption, figure)
 
@@ -69,7 +69,11 @@ def plot_multipliers(multipliers: RungMultipliers, styles: dict[str, LineStyle],
 
 def _draw_method(axes: Axes, multipliers: Sequence[TokenMultiplier | None], offset: float, style: LineStyle) -> None:
     places = [index + offset for index in range(len(multipliers))]
-    axes.plot(places, [math.nan if not one or one.bound else one.value for one in multipliers], **style.keywords())
+    axes.plot(
+        places,
+        [math.nan if not multiplier or multiplier.bound else multiplier.value for multiplier in multipliers],
+        **style.keywords(),
+    )
     for place, one in zip(places, multipliers, strict=True):
         if one and one.limit:
             direction: Any = {"lolims" if one.bound == "lower" else "uplims": True}

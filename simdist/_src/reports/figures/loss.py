@@ -175,7 +175,7 @@ def plot_loss_in_time(comparison: Comparison) -> Figure:
         axes.set_title(title, fontsize=10)
         set_log_ticks(axes.xaxis, *axes.get_xlim(), plain_number, most=9 // len(panels) + 1)
     # With few seeds, the bands would set the scale and flatten the curves.
-    losses = [final_loss(one, kind) for method in methods for run in method.runs for one in run.budgets]
+    losses = [final_loss(budget, kind) for method in methods for run in method.runs for budget in run.budgets]
     if margin := 0.05 * (max(losses) - min(losses)):
         all_axes[0].set_ylim(min(losses) - margin, max(losses) + margin)
     all_axes[0].set_ylabel(f"Final {loss_label(comparison.runs, kind).lower()}")

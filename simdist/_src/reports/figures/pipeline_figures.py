@@ -54,14 +54,20 @@ def draw_pipeline_timelines(comparison: Comparison) -> Iterator[ReportFigure]:
 def _list_sources(label: str, run: Run) -> list[_Source]:
     own = _Source(label, run, run.timed_path, run.bandwidth)
     # Prefer retimings that change nothing but the bandwidth.
-    traced = [one for one in run.retimed if (one.path / "trace.json").exists()]
-    alike = [one for one in traced if key_without_bandwidth(one.conditions) == key_without_bandwidth(run.conditions)]
+    traced = [retimed for retimed in run.retimed if (retimed.path / "trace.json").exists()]
+    alike = [
+        retimed
+        for retimed in traced
+        if key_without_bandwidth(retimed.conditions) == key_without_bandwidth(run.conditions)
+    ]
     sources = [own]
-    for one in dict.fromkeys((alike or traced)[:1] + (alike or traced)[-1:]):
+    for retiming in dict.fromkeys((alike or traced)[:1] + (alike or traced)[-1:]):
         if not alike:
-            sources.append(_Source(f"{label}, retimed with {one.path.name}", run, one.path, one.bandwidth))
-        elif one.bandwidth != own.bandwidth:
-            sources.append(_Source(label, run, one.path, one.bandwidth))
+            sources.append(
+                _Source(f"{label}, retimed with {retiming.path.name}", run, retiming.path, retiming.bandwidth)
+            )
+        elif retiming.bandwidth != own.bandwidth:
+            sources.append(_Source(label, run, retiming.path, retiming.bandwidth))
     return sources
 
 

@@ -43,7 +43,7 @@ def assign_choice_styles(comparison: RealSizeComparison) -> dict[str, LineStyle]
 
     def rank(label: str) -> tuple[bool, bool, bool, float]:
         multiplier = comparison.get_multiplier(label)
-        leads = any(label in one.labels[:1] for one in comparison.ranges)
+        leads = any(label in span.labels[:1] for span in comparison.ranges)
         [seconds] = interpolate_seconds(comparison.scale_times(label, multiplier.shown), [comparison.bandwidth])
         return not leads, not multiplier.is_baseline, math.isinf(multiplier.value), seconds
 
@@ -86,7 +86,9 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
     axes.set_ylim(bottom, top)
     set_log_ticks(axes.yaxis, bottom, top, plain_number)
     axes.set_ylabel(wrap_label(f"Planned days for {comparison.model} to {comparison.goal} (log scale)", 42))
-    shade_ranges(axes, [replace(one, low=max(one.low, start)) for one in comparison.ranges if one.high > start], styles)
+    shade_ranges(
+        axes, [replace(span, low=max(span.low, start)) for span in comparison.ranges if span.high > start], styles
+    )
     entries.append((Patch(color=GRAY, alpha=_BAND_OPACITY, linewidth=0), comparison.uncertainty.name))
     if omitted := sum(not choice.is_one_site for choice in comparison.choices.values()) - len(styles):
         entries.append((Patch(visible=False), f"{omitted} more in the table"))

@@ -56,7 +56,7 @@ def draw_time_vs_workers(comparison: Comparison) -> ReportFigure:
     title = "Simulated time by number of workers"
     if not comparison.by_workers:
         return ReportFigure(name, title, "", None, _ONE_SIZE, applicable=False)
-    timed = [one for one in list_scaling_series(comparison) if any(one.winners.values())]
+    timed = [series for series in list_scaling_series(comparison) if any(series.winners.values())]
     if not timed:
         return ReportFigure(name, title, "", None, "no method reaches the target in a simulated time")
     caption = (
@@ -82,11 +82,11 @@ def draw_best_by_workers(comparison: Comparison) -> ReportFigure:
     """Return the figure of the bandwidths at which the winner changes on each size, or why there is none."""
     name = "best_by_workers"
     title = "Fastest method by number of workers and bandwidth"
-    races = [one for one in list_scaling_series(comparison) if len(one.lines) > 1 or one.one_site]
+    races = [series for series in list_scaling_series(comparison) if len(series.lines) > 1 or series.one_site]
     if not races:
         reason = "there is only one method" if comparison.by_workers else _ONE_SIZE
         return ReportFigure(name, title, "", None, reason, applicable=False)
-    races = [one for one in races if any(part.low < part.high for own in one.winners.values() for part in own)]
+    races = [race for race in races if any(part.low < part.high for ranges in race.winners.values() for part in ranges)]
     if not races:
         return ReportFigure(name, title, "", None, f"no method reaches the target at several bandwidths; {RETIME_HINT}")
     caption = "The winner changes where a column changes its color. White parts are ties."
@@ -103,7 +103,7 @@ SCALING_FIGURES: dict[str, Callable[[Comparison], ReportFigure]] = {
 
 def _assign_styles(comparison: Comparison) -> dict[str, LineStyle]:
     """Return the styles that the lines' methods have in the report's other figures, if they have the same labels."""
-    labels = [*dict.fromkeys(label for one in list_scaling_series(comparison) for label in one.lines)]
+    labels = [*dict.fromkeys(label for series in list_scaling_series(comparison) for label in series.lines)]
     own = assign_styles(comparison)
     return {label: own[label] for label in labels} if own.keys() >= {*labels} else line_styles(labels)
 
@@ -140,7 +140,9 @@ def _plot_times(all_series: Sequence[ScalingSeries], styles: Mapping[str, LineSt
     figure, rows = _lay_out(all_series, [*map(len, networks)])
     for series, shown, row in zip(all_series, networks, rows, strict=True):
         times = [{label: _measure_seconds(series, label, rate) for label in series.lines} for _, rate in shown]
-        scale, unit = choose_run_time_unit(np.nanmin([mean for one in times[-1].values() for mean in one[0]]))
+        scale, unit = choose_run_time_unit(
+            np.nanmin([mean for by_method in times[-1].values() for mean in by_method[0]])
+        )
         for axes, (name, rate), own in zip(row, shown, times, strict=True):
             for label, (means, _, _) in own.items():
                 axes.plot([*series.lines[label]], means / scale, label=label, **styles[label].keywords())
@@ -170,7 +172,7 @@ def _select_networks(series: ScalingSeries) -> list[tuple[str, float | None]]:
 def _measure_seconds(series: ScalingSeries, label: str, rate: float | None) -> Column:
     """Return a method's mean seconds and their lower and upper bounds, NaN where there are none: [3, sizes]."""
     intervals = [mean_interval(series.measure_log_seconds(label, workers, rate)) for workers in series.lines[label]]
-    logs = np.array([(one.mean, one.low, one.high) for one in intervals]).T
+    logs = np.array([(interval.mean, interval.low, interval.high) for interval in intervals]).T
     logs[1:, [label in series.sizes[workers].upper_bounds for workers in series.lines[label]]] = np.nan
     return np.where(np.isfinite(logs), np.exp(logs), np.nan)
 
@@ -178,7 +180,8 @@ def _measure_seconds(series: ScalingSeries, label: str, rate: float | None) -> C
 @with_style
 def _plot_bytes(all_series: Sequence[ScalingSeries], styles: Mapping[str, LineStyle]) -> Figure:
     kinds = [
-        ["total"] if one.traffic.get("slow-link") == one.traffic["total"] else [*one.traffic] for one in all_series
+        ["total"] if series.traffic.get("slow-link") == series.traffic["total"] else [*series.traffic]
+        for series in all_series
     ]
     figure, rows = _lay_out(all_series, [*map(len, kinds)])
     for series, own_kinds, row in zip(all_series, kinds, rows, strict=True):
@@ -204,7 +207,7 @@ def _plot_winners(all_series: Sequence[ScalingSeries], styles: Mapping[str, Line
     figure, rows = _lay_out(all_series, [1] * len(all_series))
     entries: dict[str, Any] = {}
     for series, [axes] in zip(all_series, rows, strict=True):
-        rates = [rate for own in series.sizes.values() for rate in own.timings.common]
+        rates = [rate for size in series.sizes.values() for rate in size.timings.common]
         axes.set_yscale("log")
         axes.set_ylim(min(rates), max(rates))
         set_log_ticks(axes.yaxis, min(rates), max(rates), rate_label, most=7)

@@ -174,7 +174,9 @@ def _order_colors(styles: Mapping[str, LineStyle], sweep: OrderedSweep) -> dict[
     colors = dict(zip(sweep.values, map(to_hex, ramp), strict=True))
     # As in the figures by rank, a whole series counts as one method.
     others = [label for label in styles if label not in {method.label for method in sweep.methods}]
-    by_series = line_styles([*sweep.series, *(f"{one} (baseline)" if one in sweep.series else one for one in others)])
+    by_series = line_styles(
+        [*sweep.series, *(f"{label} (baseline)" if label in sweep.series else label for label in others)]
+    )
     ordered = dict(zip(others, [*by_series.values()][len(sweep.series) :], strict=True))
     patterns = itertools.cycle(style for style in LINE_STYLES if style not in [*map(ordered.get, others)])
     for name, points in sweep.series.items():

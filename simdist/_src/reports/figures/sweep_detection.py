@@ -48,7 +48,9 @@ def find_sweep(methods: Sequence[Method], suffixes: tuple[str, ...] = ("",)) -> 
     keys = [key for key in varied if key.endswith(suffixes) and key != "seed"]
     # A user's label names either a whole series ("Dion") or one point of it ("Dion r=8").
     sweeps = [_group(methods, key, by_label) for key in keys for by_label in (True, False)]
-    return max((one for one in sweeps if one.series), key=lambda one: (len(one.methods), len(one.values)), default=None)
+    return max(
+        (sweep for sweep in sweeps if sweep.series), key=lambda one: (len(one.methods), len(one.values)), default=None
+    )
 
 
 def _group(methods: Sequence[Method], key: str, by_label: bool) -> OrderedSweep:

@@ -66,9 +66,9 @@ def plot_time_vs_bandwidth(comparison: Comparison) -> Figure:
     shade_ranges(axes, comparison.ranges, styles)
     if comparison.ranges:
         # A crossover that limits a range is marked already.
-        limits = {(one.end.below, one.end.above) for one in comparison.ranges if one.end}
+        limits = {(span.end.below, span.end.above) for span in comparison.ranges if span.end}
         found = find_break_evens(comparison.race, choose_reference_method(comparison))
-        others = [] if {(one.below, one.above) for one in found} <= limits else found
+        others = [] if {(crossover.below, crossover.above) for crossover in found} <= limits else found
         mark_break_evens(axes, others, comparison.race.curves, scale, styles, comparison.uncertainty.name)
     entries = [*((Line2D([], [], **styles[label].keywords()), label) for label in times), *references]
     add_bound_legend(figure, entries, comparison.upper_bounds, "at most")
@@ -180,7 +180,7 @@ def log_times_by_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, In
         under = [{run: table[rate] for run, table in zip(method.runs, tables, strict=True)} for rate in rates]
         target = np.array([comparison.target.loss])
         [by_seed] = log_seconds_to_targets([method], target, under, comparison.target.curve).values()
-        logs = mean_over_seeds([one[0] for one in by_seed.values()])
+        logs = mean_over_seeds([logs[0] for logs in by_seed.values()])
         if np.isfinite(logs.mean).all():
             times[method.label] = np.array(rates), logs
     return times
@@ -232,7 +232,9 @@ def plot_time_split(comparison: Comparison) -> Figure:
     """
     figure, [axes] = new_figure(1.5 + 0.42 * len(comparison.shown))
     names = ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
-    means = [[np.mean([run.mean_seconds(name) for run in one.runs]) for one in comparison.shown] for name in names]
+    means = [
+        [np.mean([run.mean_seconds(name) for run in method.runs]) for method in comparison.shown] for name in names
+    ]
     busy, exposed, hidden = np.nan_to_num(means)
     scale, unit = time_scale(float((busy + exposed).max()))
     bubbles = " and bubbles" if has_pipeline(comparison.shown_runs) else ""

@@ -57,10 +57,12 @@ def _describe_scripts(comparison: Comparison) -> dict[str, str]:
     if not runs:
         return {}
     settings = [flatten_config(run.scenario) for run in runs]
-    commands = _list_values(format_script(one, one.get("launch.args", ())) for one in settings)
+    commands = _list_values(format_script(config, config.get("launch.args", ())) for config in settings)
     workers = _list_values(f"{count:,}" for count in sorted({run.summary.get("workers", 1) for run in runs}))
     steps = _list_values(f"{count:,}" for count in sorted({len(run.steps["step"]) for run in runs}))
-    codecs = (format_setting(key, one[key]) for one in settings for key in one if key.startswith("launch.wire."))
+    codecs = (
+        format_setting(key, config[key]) for config in settings for key in config if key.startswith("launch.wire.")
+    )
     return {
         "Script": f"{commands}; {_count(workers, 'worker')}, {_count(steps, 'step')}",
         "Codecs": join_words([*dict.fromkeys(codecs)], limit=6),
@@ -68,16 +70,16 @@ def _describe_scripts(comparison: Comparison) -> dict[str, str]:
 
 
 def _describe_scenarios(comparison: Comparison, settings: Sequence[Mapping[str, Any]]) -> dict[str, str]:
-    steps = _list_values(f"{count:,}" for count in sorted({one.get("steps", 1) for one in settings}))
-    if ends := sorted({one.scenario["steps"] for run in comparison.shown_runs for one in run.budgets}):
+    steps = _list_values(f"{count:,}" for count in sorted({config.get("steps", 1) for config in settings}))
+    if ends := sorted({budget.scenario["steps"] for run in comparison.shown_runs for budget in run.budgets}):
         steps = f"budgets of {ends[0]:,} to {ends[-1]:,}"
     seeds = _list_values(map(str, sorted({len(method.runs) for method in comparison.shown})))
-    partitions = _list_values(str(one.get("workload.partition.name") or "none") for one in settings)
+    partitions = _list_values(str(config.get("workload.partition.name") or "none") for config in settings)
     divided = "" if partitions == "none" else f"partition: {partitions}"
     summaries = [run.summary for run in comparison.shown_runs if "global_batch" in run.summary]
-    sizes = sorted({(one["global_batch"], one.get("batch_unit", "")) for one in summaries})
+    sizes = sorted({(summary["global_batch"], summary.get("batch_unit", "")) for summary in summaries})
     batches = f"global batch {_list_values(f'{size:,} {unit}'.strip() for size, unit in sizes)}" if sizes else ""
-    epochs = {one.summary.get("epochs") or 0 for run in comparison.shown_runs for one in (run, *run.budgets)}
+    epochs = {budget.summary.get("epochs") or 0 for run in comparison.shown_runs for budget in (run, *run.budgets)}
     repeats = f"{'up to ' * (len(epochs) > 1)}{format_epochs(max(epochs))}" if max(epochs) > 1 else ""
     data = [_list_values(map(_describe_data, settings)), divided, batches]
     data += [_count(steps, "step"), repeats, _count(seeds, "seed")]
@@ -109,12 +111,14 @@ def _count(number: str, noun: str) -> str:
 
 def _describe_models(settings: Iterable[Mapping[str, Any]]) -> str:
     by_name: dict[str, list[Mapping[str, Any]]] = {}
-    for one in settings:
-        name = one.get("workload.model") or one.get("workload.name", "")
-        by_name.setdefault(PurePath(str(name)).name, []).append(one)
+    for run_settings in settings:
+        name = run_settings.get("workload.model") or run_settings.get("workload.name", "")
+        by_name.setdefault(PurePath(str(name)).name, []).append(run_settings)
     models = []
     for name, group in by_name.items():
-        sizes = {key: _list_values(str(one.get(f"workload.{key}") or "") for one in group) for key in _MODEL_SIZES}
+        sizes = {
+            key: _list_values(str(config.get(f"workload.{key}") or "") for config in group) for key in _MODEL_SIZES
+        }
         text = ", ".join(f"{key} {values}" for key, values in sizes.items() if values)
         models.append(f"{name} ({text})" if text else name)
     return _list_values(models)
@@ -130,11 +134,11 @@ def _describe_data(settings: Mapping[str, Any]) -> str:
 
 
 def _describe_meshes(settings: Sequence[Mapping[str, Any]]) -> str:
-    staged = any(one.get("mesh.stages", 1) != 1 for one in settings)
+    staged = any(config.get("mesh.stages", 1) != 1 for config in settings)
     axes: tuple[str, ...] = ("replicas", "stages", "shards") if staged else ("replicas", "shards")
-    split = any(one.get("mesh.tensor", 1) != 1 for one in settings)
+    split = any(config.get("mesh.tensor", 1) != 1 for config in settings)
     axes = (*axes, "tensor") if split else axes
-    meshes = [*dict.fromkeys(tuple(str(one.get(f"mesh.{axis}", 1)) for axis in axes) for one in settings)]
+    meshes = [*dict.fromkeys(tuple(str(config.get(f"mesh.{axis}", 1)) for axis in axes) for config in settings)]
     if len(meshes) > 1 or split:
         return f"{_list_values(map(' × '.join, meshes))} ({' × '.join(axes)})"
     [mesh] = meshes
@@ -151,7 +155,7 @@ def _describe_meshes(settings: Sequence[Mapping[str, Any]]) -> str:
 
 def _describe_schedules(settings: Sequence[Mapping[str, Any]]) -> str:
     """List the schedules; return an empty string if all runs have the default one, whose display name is empty."""
-    names = [str(one.get("schedule.name") or "") for one in settings]
+    names = [str(config.get("schedule.name") or "") for config in settings]
     return _list_values(name.rpartition(":")[2] for name in names) if any(map(display_name, names)) else ""
 
 
@@ -174,14 +178,14 @@ def _describe_devices(comparison: Comparison) -> str:
 def _describe_network(comparison: Comparison, with_sites: bool = True) -> str:
     """Describe the network on which the reported times were simulated, which may differ from the one in training."""
     networks = [run.conditions["network"] for run in comparison.shown_runs]
-    parts = [_list_values(PurePath(str(one.get("topology", ""))).name for one in networks)]
+    parts = [_list_values(PurePath(str(network.get("topology", ""))).name for network in networks)]
     if rates := comparison.timings.common or sorted(filter(None, (run.bandwidth for run in comparison.shown_runs))):
         parts.append(" to ".join(dict.fromkeys(map(rate_label, (rates[0], rates[-1])))))
-    uploads = (rate for one in networks for rate in (one.get("upload"), *(one.get("uploads") or ())))
+    uploads = (rate for network in networks for rate in (network.get("upload"), *(network.get("uploads") or ())))
     if upload := _list_values(format_setting("network.bandwidth", rate) for rate in uploads):
         parts.append(f"upload {upload}")
     parts.append(describe_latency(comparison))
-    inner = _list_values(format_setting("network.bandwidth", one.get("island_bandwidth")) for one in networks)
+    inner = _list_values(format_setting("network.bandwidth", network.get("island_bandwidth")) for network in networks)
     if inner and with_sites:
         parts.append(f"{inner} within sites")
     return ", ".join(filter(None, parts))
@@ -190,7 +194,7 @@ def _describe_network(comparison: Comparison, with_sites: bool = True) -> str:
 def describe_latency(comparison: Comparison) -> str:
     """Return the one-way latency of the shown runs as a phrase; empty if their links have several."""
     networks = ((run.conditions["network"], run.summary.get("workers", 1)) for run in comparison.shown_runs)
-    latency = _list_values(describe_stored_latency(*one) for one in networks)
+    latency = _list_values(describe_stored_latency(*item) for item in networks)
     return f"latency {latency}" if latency else ""
 
 
@@ -206,8 +210,10 @@ def _list_bucket_settings(comparison: Comparison) -> str:
 def _describe_buckets(comparison: Comparison) -> str:
     """Name the values of ``overlap.buckets``, and the numbers that ``auto`` took."""
     settings = _list_bucket_settings(comparison)
-    taken = (one for by_network in list_taken_buckets(comparison).values() for one in by_network.values())
-    numbers = sorted({number for one in taken if one for number in (one["buckets"], *one.get("other_buckets", ()))})
+    taken = (latencies for by_network in list_taken_buckets(comparison).values() for latencies in by_network.values())
+    numbers = sorted(
+        {number for choice in taken if choice for number in (choice["buckets"], *choice.get("other_buckets", ()))}
+    )
     return f"{settings} (took {_list_values(map(str, numbers))})" if numbers else settings
 
 
@@ -217,7 +223,7 @@ def summarize_assumptions(comparison: Comparison, over_links: bool = False) -> s
     Args:
         over_links: whether the figure shows the times of ``comparison.link_map``, at all latencies.
     """
-    if any(one.condition is TIMING for one in comparison.data.differences):
+    if any(difference.condition is TIMING for difference in comparison.data.differences):
         return summarize_differences(comparison.data.differences)
     overlap = _describe_overlap(comparison)
     parts = ["no overlap" if overlap == "none" else f"overlap {overlap}"]
@@ -228,7 +234,7 @@ def summarize_assumptions(comparison: Comparison, over_links: bool = False) -> s
 
 
 def _describe_ranks(settings: list[dict[str, Any]]) -> str:
-    ranks = (format_setting(key, one.get(key)) for key in _RANK_KEYS for one in settings)
+    ranks = (format_setting(key, config.get(key)) for key in _RANK_KEYS for config in settings)
     text = _list_values(rank.removeprefix("rank ") for rank in ranks)
-    relative = any(one.get("optimizer.rank_fraction") for one in settings)
+    relative = any(config.get("optimizer.rank_fraction") for config in settings)
     return f"{text} (d: the shorter side of a matrix)" if relative else text

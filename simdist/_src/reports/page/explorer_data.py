@@ -106,7 +106,7 @@ def build_alternative_data(comparison: Comparison, losses: Sequence[float]) -> l
             "name": name,
             "latency": find_latency(changes),
             "curves": _curves(other, styles, _list_limits(comparison)),
-            "stops": [describe_stop(one, has_uncertainty=one is other) for one in other.vary_target(losses)] or None,
+            "stops": [describe_stop(stop, has_uncertainty=stop is other) for stop in other.vary_target(losses)] or None,
         }
         for name, changes, other, _ in comparison.alternatives
         if other
@@ -165,8 +165,8 @@ def build_size_data(comparisons: Sequence[Comparison]) -> dict[str, Any] | None:
         "drawnLatencies": DRAWN_LATENCIES,
         "accuracy": ACCURACY,
     }
-    planned = [one.target.text for one in comparisons if find_second_size(one)]
-    stops = [_describe_planned_stop(one, planned) for one in comparisons]
+    planned = [stop.target.text for stop in comparisons if find_second_size(stop)]
+    stops = [_describe_planned_stop(stop, planned) for stop in comparisons]
     return {"name": plans.model, "links": links, "rates": rates, "stops": stops}
 
 
@@ -206,7 +206,7 @@ def _describe_line(race: Race, label: str, cost: Mapping[str, Any]) -> dict[str,
     curve = race.curves.get(label) or race.bounds.get(label)
     is_missed = label not in race.curves
     rivals = () if is_missed else race.curves
-    bounded = [one for one in rivals if race.uncertainty and race.uncertainty.find_bound(label, one)]
+    bounded = [rival for rival in rivals if race.uncertainty and race.uncertainty.find_bound(label, rival)]
     points = curve and _list_points(curve)
     return {"name": label, "points": points, "isMissed": is_missed, "bounded": bounded, "cost": cost}
 
@@ -261,7 +261,7 @@ def describe_stop(comparison: Comparison, has_uncertainty: bool = True) -> dict[
     if (alone := comparison.one_site) is not None:
         lines.append(_describe_line(race, alone.label, costs[alone.method]) | {"method": alone.method})
     near = find_near_misses(comparison)
-    for label in (one.label for one in comparison.shown if not one.lacks_loss(target.kind)):
+    for label in (method.label for method in comparison.shown if not method.lacks_loss(target.kind)):
         line = _describe_line(race, label, costs[label])
         if label in near and label in race.bounds:
             line["miss"] = near[label].text
@@ -294,7 +294,7 @@ def _list_limits(comparison: Comparison) -> list[float]:
 
 def _describe_one_site(comparison: Comparison, limit: float) -> dict[str, Any] | None:
     for label, (losses, is_final) in measure_one_site_loss(comparison, limit).items():
-        [method] = [one for one in comparison.alone if name_one_site(one) == label]
+        [method] = [choice for choice in comparison.alone if name_one_site(choice) == label]
         return {"name": label, "method": method, "loss": _to_json(losses.mean)[0], "isFinal": bool(is_final[0])}
     return None
 
@@ -330,8 +330,8 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle], limits: Seq
             "bytes": sample(own, "sent_bytes_total"),
             "slowLinkBytes": sample(own, "slow_link_bytes") if comparison.data.uses_slow_links else None,
             "rates": [*simulated],
-            "seconds": [own[0] for own in times],
-            "paid": [own[1] for own in times] if times[0][1:] else None,
+            "seconds": [pair[0] for pair in times],
+            "paid": [pair[1] for pair in times] if times[0][1:] else None,
             "best": _to_json(_sample_curve(method, own, kind, find_best)),
             "isFinished": all(run.finished for run in method.runs),
             "hasBudgets": method in comparison.budgeted,

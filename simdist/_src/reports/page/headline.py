@@ -89,7 +89,7 @@ def list_preconditions(comparison: Comparison) -> list[str]:
     sentences += describe_upper_bounds(comparison.shown, comparison.target)
     if comparison.data.mixes_revisions:
         sentences.append("These runs mix numerics revisions, so this comparison is unreliable.")
-    if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
+    if large := [method.label for method in comparison.shown if describe_memory_shortage(method.runs[0].summary)]:
         sentences.append(f"{join_labels(large, limit=3)} {'does' if len(large) == 1 else 'do'} not fit in memory.")
     return sentences
 
@@ -217,16 +217,21 @@ def _describe_other_crossovers(comparison: Comparison) -> list[str]:
     """Return sentences on the crossovers that limit no range: those within ties, and those with the reference."""
     if not comparison.ranges:
         return []
-    shown = {(one.end.below, one.end.above) for one in comparison.ranges if one.end}
+    shown = {(span.end.below, span.end.above) for span in comparison.ranges if span.end}
     within = [
-        f"{name_choice(comparison, one.above)} overtakes {name_choice(comparison, one.below)} at {one.text}"
-        for one in comparison.race.crossovers
-        if (one.below, one.above) not in shown
+        f"{name_choice(comparison, crossover.above)} overtakes {name_choice(comparison, crossover.below)} "
+        f"at {crossover.text}"
+        for crossover in comparison.race.crossovers
+        if (crossover.below, crossover.above) not in shown
     ]
     sentences = [f"By the mean times, {join_words(within)}."] if within else []
-    shown |= {(one.below, one.above) for one in comparison.race.crossovers}
+    shown |= {(crossover.below, crossover.above) for crossover in comparison.race.crossovers}
     found = find_break_evens(comparison.race, choose_reference_method(comparison))
-    if others := [f"{quote_label(one.below)} below {one.text}" for one in found if (one.below, one.above) not in shown]:
+    if others := [
+        f"{quote_label(crossover.below)} below {crossover.text}"
+        for crossover in found
+        if (crossover.below, crossover.above) not in shown
+    ]:
         sentences.append(f"Faster than {quote_label(found[0].above)}: {join_words(others)}.")
     return sentences
 
@@ -240,7 +245,7 @@ def _explain_one_site(comparison: Comparison, ranges: list[FastestRange]) -> lis
     who = f"{alone.workers} of the {workers} workers {verb} the whole batch"
     notes = [f"One site alone: {who}, with the losses measured across sites."]
     across = comparison.ranges_across_sites
-    if {one.labels[0] for one in across} - {label for one in ranges for label in one.labels}:
+    if {span.labels[0] for span in across} - {label for span in ranges for label in span.labels}:
         notes.append(f"Fastest on all sites: {summarize_ranges(across)}.")
     return notes
 
@@ -277,7 +282,7 @@ def _build_cells(values: Sequence[float], units: Sequence[tuple[float, str]]) ->
 def _build_time_cells(comparison: Comparison, at: int, place: str) -> list[Cell]:
     """Return the times to the target on one of ``data.panel_networks``, with that of one site alone last."""
     network = [name for name, _ in comparison.data.timed_networks].index(place)
-    logs = {label: [one[at] for one in by_seed.values()] for label, by_seed in comparison.log_times.items()}
+    logs = {label: [logs[at] for logs in by_seed.values()] for label, by_seed in comparison.log_times.items()}
     seconds = {label: math.exp(sum(own) / len(own)) for label, own in logs.items()}
     bounds = {label: float(miss.seconds[network]) for label, miss in find_near_misses(comparison).items()}
     alone = [comparison.one_site.seconds] if comparison.one_site else []

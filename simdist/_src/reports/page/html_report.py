@@ -181,7 +181,10 @@ def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -
     ]
     candidates += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
     candidates.append(partition_table(comparison))
-    return [*_build_scaling_tables(comparison), *(one.mark_origin(comparison.origin) for one in candidates if one.rows)]
+    return [
+        *_build_scaling_tables(comparison),
+        *(table.mark_origin(comparison.origin) for table in candidates if table.rows),
+    ]
 
 
 def _build_scaling_tables(comparison: Comparison) -> list[Table]:
@@ -198,7 +201,9 @@ def build_exported_tables(comparison: Comparison, used: UtilizationTable | None 
         by_rung = {rung: build_exported_tables(own, own_used.get(rung)) for rung, own in comparison.rungs.items()}
         return [*_build_scaling_tables(comparison), build_ladder_table(comparison), *stack_tables(by_rung)]
     tables = build_tables(comparison, used)
-    shared = [replace(one, name="shared_times") for one in tables if one.name == "times" and comparison.baseline_target]
+    shared = [
+        replace(table, name="shared_times") for table in tables if table.name == "times" and comparison.baseline_target
+    ]
     return [*tables, *shared]
 
 
@@ -216,12 +221,14 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
     return {
         "experiment": describe_experiment(comparison),
         "conclusion": state_conclusion(comparison),
-        "unequal_conditions": export_by_rung(comparison, lambda own: [one.to_dict() for one in own.data.differences]),
+        "unequal_conditions": export_by_rung(
+            comparison, lambda own: [difference.to_dict() for difference in own.data.differences]
+        ),
         "fastest": export_by_rung(comparison, _export_ranges),
         "crossovers": export_by_rung(comparison, _export_crossovers),
         "coverage": comparison.uncertainty.coverage,
         **({"rungs": {rung.label: build_report_data(own) for rung, own in rungs.items()}} if rungs else {}),
-        "alternatives": [_export_alternative(comparison, one) for one in comparison.alternatives],
+        "alternatives": [_export_alternative(comparison, alternative) for alternative in comparison.alternatives],
         "bottleneck": {
             label: {name: limit.to_dict() for name, limit in by_network.items()}
             for label, by_network in comparison.bottlenecks.items()
@@ -255,10 +262,10 @@ def _export_crossovers(comparison: Comparison) -> list[dict[str, Any]]:
     if not comparison.ranges:
         return []
     fastest = comparison.race.crossovers
-    pairs = {(one.below, one.above) for one in fastest}
+    pairs = {(crossover.below, crossover.above) for crossover in fastest}
     others = find_break_evens(comparison.race, choose_reference_method(comparison))
-    found = [*fastest, *(one for one in others if (one.below, one.above) not in pairs)]
-    return [{**one.to_dict(), "fastest": one in fastest} for one in found]
+    found = [*fastest, *(crossover for crossover in others if (crossover.below, crossover.above) not in pairs)]
+    return [{**crossover.to_dict(), "fastest": crossover in fastest} for crossover in found]
 
 
 def _export_alternative(comparison: Comparison, alternative: Alternative) -> dict[str, Any]:
@@ -333,7 +340,7 @@ def _render(
         scaling=build_scaling_conclusions(comparison),
         scaling_figures=SCALING_FIGURES,
         experiment=describe_experiment(comparison),
-        alternatives=[one for one in comparison.alternatives if one.comparison],
+        alternatives=[alternative for alternative in comparison.alternatives if alternative.comparison],
         latency=describe_latency(comparison),
         format_changes=format_changes,
         as_stated=AS_STATED,
@@ -408,7 +415,7 @@ def _loss_definitions(runs: Sequence[Run]) -> dict[str, str]:
 
 
 def _commands(comparison: Comparison, folder: Path) -> list[str]:
-    studies = dict.fromkeys(get_budget_file(run) for one in comparison.methods for run in one.runs if run.budgets)
+    studies = dict.fromkeys(get_budget_file(run) for method in comparison.methods for run in method.runs if run.budgets)
     lines = [
         format_command(file.stem, os.path.relpath(file, folder), "--out", Path("again", f"{file.stem}-{at}"))
         for at, file in enumerate(studies)

@@ -93,11 +93,11 @@ def replace_report(folder: Path, files: Mapping[Path, bytes], exports: Mapping[P
         locks.enter_context(lock_report_folder(folder))
         rungs = {path.parent for path in files if path.name == PAGE} - {folder}
         folders = [*sorted(rungs | _find_linked_rungs(folder)), folder]
-        for own in folders:
-            locks.enter_context(lock_report_folder(own))
-        earlier = dict.fromkeys(path for own in folders for path in _list_report_files(own))
+        for report in folders:
+            locks.enter_context(lock_report_folder(report))
+        earlier = dict.fromkeys(path for report in folders for path in _list_report_files(report))
         # The pages come last, so that none is ever beside the tables of another.
-        ranks = {own / PAGE: rank for rank, own in enumerate(folders, 1)}
+        ranks = {report / PAGE: rank for rank, report in enumerate(folders, 1)}
         changes = sorted({**earlier, **files, **exports}.items(), key=lambda item: ranks.get(item[0], 0))
         replace_files({path.parent.resolve() / path.name: data for path, data in changes})  # --csv may be figures/
     return folder / PAGE
@@ -131,11 +131,11 @@ def _find_linked_rungs(folder: Path) -> set[Path]:
     """Return the folders of the rungs' reports that the page in ``folder`` links to, other than through symlinks."""
     names = {*map(unquote, re.findall(rf'href="{RUNGS_FOLDER}/([^"/]+)/{PAGE}"', _read_page(folder)))}
     return {
-        own
-        for own in folder.glob(f"{RUNGS_FOLDER}/*")
-        if own.name in names
-        and _read_page(own)
-        and not any(path.is_symlink() for path in (own.parent, own, own / PAGE, own / FIGURES))
+        report
+        for report in folder.glob(f"{RUNGS_FOLDER}/*")
+        if report.name in names
+        and _read_page(report)
+        and not any(path.is_symlink() for path in (report.parent, report, report / PAGE, report / FIGURES))
     }
 
 

@@ -61,7 +61,7 @@ def build_scaling_conclusions(comparison: Comparison) -> list[ScalingConclusion]
         describe = _describe_winners if is_race else _describe_times
         rows = [(_name_size(series, workers), describe(series, workers)) for workers in series.sizes]
         remarks = [*_describe_best_sizes(series), *_describe_target(series), *_describe_assumptions(series, comparison)]
-        if is_race and all(len(own.timings.common) == 1 for own in series.sizes.values()):
+        if is_race and all(len(size.timings.common) == 1 for size in series.sizes.values()):
             remarks.append("To see where the winner changes, add --retime network.bandwidth=10Mbit/s,1Gbit/s.")
         conclusions.append(ScalingConclusion(opening, rows, remarks))
     return conclusions
@@ -193,7 +193,9 @@ def _describe_target(series: ScalingSeries) -> Iterator[str]:
         return
     if not series.target.by_hand:
         yield "The target is the highest final loss on any size; set another with --target."
-    methods = [replace(one, label=f"{one.label} on {at:,}") for at, own in series.sizes.items() for one in own.shown]
+    methods = [
+        replace(method, label=f"{method.label} on {at:,}") for at, own in series.sizes.items() for method in own.shown
+    ]
     yield from list_target_caveats(methods, series.target)
     missed = {
         label: _count_workers(sizes)
@@ -207,12 +209,12 @@ def _describe_target(series: ScalingSeries) -> Iterator[str]:
 
 def _describe_assumptions(series: ScalingSeries, comparison: Comparison) -> Iterator[str]:
     """Yield the other assumptions under which the winners of a race with the series' runs change."""
-    runs = {run for own in series.sizes.values() for run in own.shown_runs}
+    runs = {run for size in series.sizes.values() for run in size.shown_runs}
     names = [
         name
-        for own in comparison.rungs.values() or [comparison]
-        for name, _, other, _ in own.alternatives
-        if other and runs & {*own.shown_runs} and not winners_hold(own, other)
+        for race in comparison.rungs.values() or [comparison]
+        for name, _, other, _ in race.alternatives
+        if other and runs & {*race.shown_runs} and not winners_hold(race, other)
     ]
     if names:
         yield f"Some winners change {join_words([*dict.fromkeys(names)], 'or')} (--table assumptions)."

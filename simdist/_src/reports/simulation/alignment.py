@@ -61,7 +61,7 @@ def compare_alike(
     rates = [*kept, *_list_rates(runs)]
     own = {run.bandwidth for run in runs}
     # Bandwidths that the user chose on another network must not be outnumbered by added ones.
-    is_retimed = any(one.bandwidth not in own for run in runs for one in run.retimed)
+    is_retimed = any(retimed.bandwidth not in own for run in runs for retimed in run.retimed)
     imported_rates = rates if is_retimed else [*rates, *DEFAULT_BANDWIDTHS]
     runs = [_add_bandwidths(run, imported_rates, simulator) if run.imported else run for run in runs]
     runs = [*map(charge_unsent_averages, runs)]
@@ -130,7 +130,7 @@ def _align_gpu_times(runs: Sequence[Run], simulator: RunSimulator) -> tuple[list
     The reverse is not always possible, because a recording may not list its operators.
     """
     settings = {run: flatten_assumptions(run) for run in runs}
-    devices = {one.get("compute.device") for one in settings.values() if one.get("compute.mfu") == DEFAULT_MFU}
+    devices = {config.get("compute.device") for config in settings.values() if config.get("compute.mfu") == DEFAULT_MFU}
     estimated = [
         run
         for run, one in settings.items()

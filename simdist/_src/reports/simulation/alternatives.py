@@ -86,13 +86,13 @@ def _explain(subject: str, error: InputError) -> str:
 
 def _list_variations(settings: list[Conditions], simulator: RunSimulator) -> Iterator[_Variation]:
     # PyTorch's own schedules would overlap only the rivals' gradients.
-    native = "fsdp" if any(one.mesh.shards > 1 for one in settings) else "ddp"
+    native = "fsdp" if any(config.mesh.shards > 1 for config in settings) else "ddp"
     policy = "dataflow" if simulator.sends_updates else native
     yield _Variation("with overlap", "overlap.policy", partial(_enable_overlap, policy))
     yield _Variation("without overlap", "overlap.policy", _disable_overlap)
     # A profile holds measured times, which have no range.
-    if ranges := [find_compute_range(one.compute) for one in settings if one.compute.profile is None]:
-        for factor in (min(one.low for one in ranges), max(one.high for one in ranges)):
+    if ranges := [find_compute_range(config.compute) for config in settings if config.compute.profile is None]:
+        for factor in (min(span.low for span in ranges), max(span.high for span in ranges)):
             name = f"with {abs(factor - 1):.0%} {'less' if factor < 1 else 'more'} compute time"
             yield _Variation(name, "compute.scale", partial(_scale_passes, factor))
     yield _Variation(f"at {1e3 * LONG_LATENCY:g} ms latency", "network.latency", _lengthen_latency)

@@ -98,8 +98,8 @@ def _list_duel_doubts(comparison: Comparison) -> Iterator[tuple[float, set[str]]
 def _list_moved_crossovers(comparison: Comparison) -> Iterator[tuple[float, set[str]]]:
     """Yield the crossovers without a simulation nearby. Contention can bend a curve where no point shows it."""
     race = comparison.race
-    for own in (race, comparison.race_across_sites, *list_duels(race, choose_reference_method(comparison))):
-        for crossover in own.crossovers:
+    for contest in (race, comparison.race_across_sites, *list_duels(race, choose_reference_method(comparison))):
+        for crossover in contest.crossovers:
             labels = {crossover.below, crossover.above} - {*race.one_site}
             distances = {label: min(abs(rate / crossover.rate - 1) for rate in race.curves[label]) for label in labels}
             if moved := {label for label, distance in distances.items() if distance > _STILL}:

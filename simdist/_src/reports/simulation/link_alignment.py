@@ -43,7 +43,7 @@ def align_link_use(
         return [*runs], [], {}
     sentences = []
     if not is_declared({*given, *find_subjects(runs)}, ("overlap",)) and (changes := _match_overlap(runs, simulator)):
-        policy = ", ".join(dict.fromkeys(text for own in changes.values() for text in format_changes(own)))
+        policy = ", ".join(dict.fromkeys(text for texts in changes.values() for text in format_changes(texts)))
         runs, who = _apply(runs, changes, simulator.retime)
         sentences += _state(OVERLAP, who, policy, "overlap.policy=VALUE")
     shares = find_shares({run: {} for run in runs}, simulator)
@@ -51,7 +51,7 @@ def align_link_use(
         runs, who = _apply(runs, shares, partial(_give_connections, simulator))
         sentences += _state(CONNECTIONS, who, f"more TCP windows ({CONNECTIONS_KEY})", f"{CONNECTIONS_KEY}=1")
     # Connections that remain unequal are a difference only if they change a time.
-    is_limited = not any(run.connections for run in runs) and any(_gains(*one, simulator) for one in shares.items())
+    is_limited = not any(run.connections for run in runs) and any(_gains(*item, simulator) for item in shares.items())
     uses = {run.path: simulator.measure_link_use(run) for run in runs}
     return [*runs], sentences, {path: use if is_limited else LinkUse(use.overlaps) for path, use in uses.items()}
 
@@ -102,7 +102,10 @@ def _match_overlap(runs: Sequence[Run], simulator: RunSimulator) -> dict[Run, di
         late = (run for run in scenarios if achieved[run] is False)
         if any(simulator.measure_link_use(run, {"overlap": Dataflow()}).overlaps for run in late):
             best = Dataflow()
-    keys = {"policy", *(key for one in (best, *policies.values()) for key in one.model_dump(exclude_defaults=True))}
+    keys = {
+        "policy",
+        *(key for policy in (best, *policies.values()) for key in policy.model_dump(exclude_defaults=True)),
+    }
     changes = {}
     for run, policy in policies.items():
         kept = {"buckets"} if isinstance(policy, Dataflow) else set()
@@ -146,7 +149,7 @@ def _apply[Change](
 
 
 def _differ_in_time(run: Run, other: Run) -> bool:
-    before, after = ([one.steps, *list_bandwidths(one).values()] for one in (run, other))
+    before, after = ([compared.steps, *list_bandwidths(compared).values()] for compared in (run, other))
     ends = [
         (old["simulated_seconds"][-1], new["simulated_seconds"][-1]) for old, new in zip(before, after, strict=True)
     ]

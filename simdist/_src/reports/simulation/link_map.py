@@ -56,7 +56,7 @@ class _LinkMapper:
     def __init__(self, comparison: Comparison) -> None:
         self._comparison = comparison
         self._simulator = simulator = RunSimulator(shortcuts=True)
-        self._route_links = {run: self._check(run, one.label) for one in comparison.shown for run in one.runs}
+        self._route_links = {run: self._check(run, method.label) for method in comparison.shown for run in method.runs}
         spread = {run: links for run, links in self._route_links.items() if links}
         own = {links * simulator.read_settings(run).network.latency for run, links in spread.items()}
         if len(own) != 1 or not comparison.timings.common:
@@ -132,7 +132,7 @@ class _LinkMapper:
         That holds for ``overlap.buckets: auto``, whose own time is too far from convex for a few planes.
         """
         found = {run: self._simulator.classify_steps(run) for run in method.runs}
-        kinds = [*dict.fromkeys(kind for own in found.values() for kind in own or () if kind)]
+        kinds = [*dict.fromkeys(kind for kinds in found.values() for kind in kinds or () if kind)]
         if None in found.values() or not 0 < len(kinds) <= _MAX_KINDS:
             return [{}], [{}]
         places = {kind: place for place, kind in enumerate(kinds)}

@@ -130,7 +130,7 @@ class RunSimulator:
         """Return the run that gives each budget's times: the longest, if the budget is its start, or else itself."""
         if run not in self._sources:
             self._sources[run] = [
-                run.budgets[-1] if self._is_start(one, run.budgets[-1]) else one for one in run.budgets
+                run.budgets[-1] if self._is_start(budget, run.budgets[-1]) else budget for budget in run.budgets
             ]
         return self._sources[run]
 
@@ -154,9 +154,9 @@ class RunSimulator:
         else:
             stored = list_bandwidths(run)
             near = find_neighbors([*stored], rate)
-            known = interpolate_columns({one: stored[one]["simulated_seconds"] for one in near}, rate)
+            known = interpolate_columns({rate: stored[rate]["simulated_seconds"] for rate in near}, rate)
             estimates = {
-                one: self._simulate(run, {"network.bandwidth": one}).columns["simulated_seconds"] for one in near
+                rate: self._simulate(run, {"network.bandwidth": rate}).columns["simulated_seconds"] for rate in near
             }
             estimated = interpolate_columns(estimates, rate)
         return np.asarray(np.divide(estimated, known, out=np.ones(len(known)), where=estimated * known > 0))

@@ -30,10 +30,10 @@ def charge_unsent_averages(run: Run) -> Run:
         return run
     run = replace(run, steps={**run.steps, UNSENT_BYTES: unsent})
     retimed = [
-        replace(one, steps={**one.steps, **time_exchange(run, {"network.bandwidth": one.bandwidth})})
-        if key_without_bandwidth(one.conditions) == key_without_bandwidth(run.conditions)
-        else one
-        for one in run.retimed
+        replace(retimed, steps={**retimed.steps, **time_exchange(run, {"network.bandwidth": retimed.bandwidth})})
+        if key_without_bandwidth(retimed.conditions) == key_without_bandwidth(run.conditions)
+        else retimed
+        for retimed in run.retimed
     ]
     return replace(run, steps={**run.steps, **time_exchange(run, {})}, retimed=tuple(retimed))
 

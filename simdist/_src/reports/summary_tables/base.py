@@ -223,7 +223,7 @@ def geomean_cell(found: Interval[float], units: Sequence[tuple[float, str]]) -> 
     '1 s (0.5 to 2)'
     """
     mean = math.exp(found.mean)
-    scale, unit = next((one for one in units if mean >= one[0]), units[-1])
+    scale, unit = next((unit for unit in units if mean >= unit[0]), units[-1])
     text = f"{format_short(mean / scale)}{'' if unit == '×' else ' '}{unit}"
     if not math.isfinite(found.half_width):
         return Cell(text, mean)
@@ -242,7 +242,7 @@ def choose_common_unit(
     ([(1.0, 's')], [(0.001, 'ms')])
     """
     means = [math.exp(math.fsum(logs) / len(logs)) for logs in columns if all(map(math.isfinite, logs))]
-    return [next((one for one in units if max(means, default=0) >= one[0]), units[-1])]
+    return [next((unit for unit in units if max(means, default=0) >= unit[0]), units[-1])]
 
 
 def format_column(values: Sequence[float], units: Sequence[tuple[float, str]]) -> list[str]:
@@ -258,7 +258,7 @@ def format_column(values: Sequence[float], units: Sequence[tuple[float, str]]) -
 def _choose_format(values: Sequence[float], units: Sequence[tuple[float, str]]) -> tuple[float, str, int]:
     """Return the scale and the name of a column's unit, and its number of decimals."""
     sizes = [value for value in values if 0 < value < math.inf]
-    scale, unit = next((one for one in units if max(sizes, default=1) >= one[0]), units[-1])
+    scale, unit = next((unit for unit in units if max(sizes, default=1) >= unit[0]), units[-1])
     powers = [math.floor(math.log10(size / scale)) for size in sizes] or [2]
     return scale, unit, min(9, max(0, 1 - min(powers), min(2 - min(powers), 3 - max(powers))))
 
@@ -292,7 +292,7 @@ def size_text(value: Any) -> str:
     """
     if not isinstance(value, int | float) or not math.isfinite(value):
         return "–"
-    scale, unit = next((one for one in SIZE_SCALES if value >= one[0]), SIZE_SCALES[-1])
+    scale, unit = next((scale for scale in SIZE_SCALES if value >= scale[0]), SIZE_SCALES[-1])
     return f"{value / scale:.4g} {unit}"
 
 

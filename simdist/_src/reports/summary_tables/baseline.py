@@ -61,7 +61,7 @@ def _speedup_cells(comparison: Comparison, method: Method, baseline: Method) -> 
         else:
             texts = []
             for one, prefix in ((method, ""), (baseline, f"{baseline.label}: ")):
-                logs = [own[at] for own in comparison.network_log_times[one.label].values()]
+                logs = [by_seed[at] for by_seed in comparison.network_log_times[one.label].values()]
                 if one.label not in comparison.reaching:
                     texts.append(prefix + to_target_cell(one, comparison.target, logs, TIME_SCALES).text)
             cell = Cell("; ".join(texts))

@@ -34,7 +34,10 @@ def build_budget_table(comparison: Comparison) -> Table:
         for runs in zip(*(run.budgets for run in method.runs), strict=True):
             steps = len(runs[0].steps["step"])
             loss = mean_cell(mean_interval([final_loss(run, kind) for run in runs]))
-            ends = [fmean(one[run]["simulated_seconds"][steps - 1] for run in method.runs) for one in networks.values()]
+            ends = [
+                fmean(tables[run]["simulated_seconds"][steps - 1] for run in method.runs)
+                for tables in networks.values()
+            ]
             rows.append(
                 [method.label, Cell(f"{steps:,}", steps), loss, *(build_quantity_cell(s, SECOND_SCALES) for s in ends)]
             )
@@ -67,9 +70,9 @@ def build_loss_in_time_table(comparison: Comparison, *, brief: bool = False) -> 
 def _choose_limits(tables: Sequence[StepColumns], kind: LossKind) -> list[float]:
     """Return when all runs have a result, when the first exhausts its budgets, and the geometric mean of the two."""
     ends = [read_paid_seconds(steps, kind)[loss_curve(steps, kind)[0]] for steps in tables]
-    if not (ends := [one for one in ends if len(one) and one.min() > 0]):
+    if not (ends := [end for end in ends if len(end) and end.min() > 0]):
         return []
-    first, last = max(one.min() for one in ends), min(one.max() for one in ends)
+    first, last = max(end.min() for end in ends), min(end.max() for end in ends)
     middle = round_to_digits(math.sqrt(first * last), 2, round)
     return sorted({round_to_digits(first, 2, math.ceil), middle, round_to_digits(last, 2, math.floor)})
 

@@ -58,7 +58,7 @@ def _describe_gain(comparison: Comparison) -> str:
     sending = [label for label, run in comparison.first_runs.items() if run.bottleneck_bytes_per_step != 0]
     race = comparison.race.select({*sending, *comparison.race.one_site})
     is_range = len(race.rates) > 1
-    last = next((one for one in reversed(race.ranges) if one.one_site), None)
+    last = next((span for span in reversed(race.ranges) if span.one_site), None)
     if last is None:
         return f"pays {'already ' * is_range}at {rate_label(race.rates[0])}"
     if last is not race.ranges[-1]:
@@ -103,21 +103,25 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
     if not comparison.target.exists:
         return
     low_target = comparison.low_target
-    for own in (comparison, *([replace(comparison, target=low_target)] if low_target else [])):
-        for at, place in enumerate(own.data.panel_networks):
-            if verdict := own.decide_on(place):
-                by_seed = own.log_times.get(verdict.leaders[0])
-                logs = [one[at] for one in by_seed.values()] if by_seed else own.one_site_log_times
+    for compared in (comparison, *([replace(comparison, target=low_target)] if low_target else [])):
+        for at, place in enumerate(compared.data.panel_networks):
+            if verdict := compared.decide_on(place):
+                by_seed = compared.log_times.get(verdict.leaders[0])
+                logs = [logs[at] for logs in by_seed.values()] if by_seed else compared.one_site_log_times
                 where = "each under its own network" if place == OWN_NETWORK else f"at {place}"
-                value = mark_upper_bound(own, verdict.leaders[0], geomean_cell(mean_interval(logs), TIME_SCALES))
-                yield f"first to {_goal(own.target)}, {where}", verdict, value, "faster"
+                value = mark_upper_bound(compared, verdict.leaders[0], geomean_cell(mean_interval(logs), TIME_SCALES))
+                yield f"first to {_goal(compared.target)}, {where}", verdict, value, "faster"
     goal = _goal(comparison.target)
     total = Cell(f"fewest total bytes per worker to {goal}", exported=f"fewest bytes to {goal}")
     counts = [(total, comparison.read_bytes(lambda run: read_paid_bytes(run.steps, comparison.target.curve)))]
     if comparison.data.uses_slow_links:
         counts.insert(0, (Cell(f"fewest slow-link bytes to {goal}"), comparison.read_bytes(accumulate_slow_link_bytes)))
     for criterion, sent in counts:
-        rated = {one.label: sent[one.label] for one in comparison.shown if not one.lacks_loss(comparison.target.kind)}
+        rated = {
+            method.label: sent[method.label]
+            for method in comparison.shown
+            if not method.lacks_loss(comparison.target.kind)
+        }
         if rated and (verdict := decide_readings(rated).at()):
             best = sent[verdict.leaders[0]]
             value = geomean_cell(mean_interval([*best.by_seed.values()]), SIZE_SCALES)
@@ -196,7 +200,10 @@ def method_table(comparison: Comparison) -> Table:
         row.append(build_quantity_cell(sent, SIZE_SCALES))
         if target.exists:
             logs = comparison.log_times[method.label].values()
-            row += [to_target_cell(method, target, [one[at] for one in logs], TIME_SCALES) for at in range(len(places))]
+            row += [
+                to_target_cell(method, target, [seed_logs[at] for seed_logs in logs], TIME_SCALES)
+                for at in range(len(places))
+            ]
             sizes = ([*readings[method.label].by_seed.values()] for readings in log_bytes)
             row += [to_target_cell(method, target, by_seed, SIZE_SCALES) for by_seed in sizes]
         rows.append(row)
@@ -275,7 +282,7 @@ def step_time_table(comparison: Comparison) -> Table:
     """Return a table of the time per step by method and network; empty unless a launched script is among the runs."""
     times = comparison.data.step_seconds if comparison.has_scripts else {}
     rows: list[Row] = [
-        [method.label, *(build_quantity_cell(one[method.label], SECOND_SCALES) for one in times.values())]
+        [method.label, *(build_quantity_cell(by_label[method.label], SECOND_SCALES) for by_label in times.values())]
         for method in (comparison.shown if times else ())
     ]
     return Table("step_times", "Simulated time per step", ["method", *times], rows, STEP_NOTE if times else "")
@@ -288,10 +295,10 @@ def setting_table(comparison: Comparison) -> Table:
     """Tabulate the hyperparameter settings, best first, of each method that has several."""
     chosen = Cell("chosen", exported="stands for it")
     rows: list[Row] = [
-        [method.label, one.label or "–", Cell(str(len(one.runs)), len(one.runs)),
-         mean_cell(mean_interval([*one.losses.values()])), chosen if one is method.settings[0] else ""]
+        [method.label, setting.label or "–", Cell(str(len(setting.runs)), len(setting.runs)),
+         mean_cell(mean_interval([*setting.losses.values()])), chosen if setting is method.settings[0] else ""]
         for method in comparison.methods
-        for one in method.settings
+        for setting in method.settings
         if len(method.settings) > 1
     ]  # fmt: skip
     header = ["method", "setting", "seeds", f"final {comparison.final_kind} loss", ""]

@@ -49,7 +49,7 @@ def _format_multiplier(multiplier: TokenMultiplier | None) -> list[Cell]:
 def describe_order(comparison: Comparison) -> str:
     """Say whether the methods that all rungs have finish in the same order on each of them."""
     losses = {rung.label: own.data.final_losses for rung, own in comparison.rungs.items()}
-    shared = [label for label in comparison.data.final_losses if all(label in own for own in losses.values())]
+    shared = [label for label in comparison.data.final_losses if all(label in by_label for by_label in losses.values())]
     orders: dict[str, list[str]] = {}
     for rung, own in losses.items():
         means = {label: fmean(own[label].values()) for label in shared}

@@ -60,9 +60,11 @@ def paper_table(comparison: Comparison) -> str:
         logs = [[*by_seed.values()] for by_seed in comparison.log_times.values()]
         if reference:
             logs.append([np.full(len(comparison.data.panel_networks), log) for log in comparison.one_site_log_times])
-        [(scale, unit)] = choose_common_unit([column for one in logs for column in zip(*one, strict=True)], TIME_SCALES)
+        [(scale, unit)] = choose_common_unit(
+            [column for columns in logs for column in zip(*columns, strict=True)], TIME_SCALES
+        )
         for at, place in enumerate(comparison.data.panel_networks):
-            means = [math.exp(math.fsum(each[at] for each in one) / len(one)) for one in logs]
+            means = [math.exp(math.fsum(each[at] for each in seed_logs) / len(seed_logs)) for seed_logs in logs]
             texts = [format_short(mean / scale) if math.isfinite(mean) else "–" for mean in means]
             texts = ["≤" * (label in comparison.upper_bounds) + text for label, text in zip(labels, texts, strict=True)]
             columns.append(
@@ -72,7 +74,7 @@ def paper_table(comparison: Comparison) -> str:
     elif comparison.lacks_losses:
         del columns[1]
         times = [comparison.data.step_seconds[place] for place in comparison.data.panel_networks]
-        logs_per_step = [[math.log(seconds)] for one in times for seconds in one.values() if seconds > 0]
+        logs_per_step = [[math.log(seconds)] for by_method in times for seconds in by_method.values() if seconds > 0]
         first_time, caption = len(columns), f"{unit} sent per step by all workers, and simulated time per step"
         [(scale, unit)] = choose_common_unit(logs_per_step, TIME_SCALES)
         for place, one in zip(comparison.data.panel_networks, times, strict=True):

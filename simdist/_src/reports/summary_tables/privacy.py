@@ -16,7 +16,7 @@ def build_epsilon_cells(groups: Sequence[Sequence[Run]]) -> list[Cell]:
     if not any(is_private(run) for runs in groups for run in runs):
         return []
     guarantees, cells = [*map(find_guarantee, groups)], []
-    deltas = {one.delta for one in guarantees if one}
+    deltas = {guarantee.delta for guarantee in guarantees if guarantee}
     for runs, guarantee in zip(groups, guarantees, strict=True):
         if guarantee is None:
             cells.append(Cell("unknown" if all(map(is_private, runs)) else "not private"))

@@ -58,12 +58,15 @@ def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
         *(build_quantity_cell(value, SECOND_SCALES) for value in traffic),
     ]
     tables = [place.get(run) for place in comparison.data.panel_networks.values()]
-    row += [build_quantity_cell(one["simulated_seconds"][-1] if one else None, SECOND_SCALES, so_far) for one in tables]
+    row += [
+        build_quantity_cell(table["simulated_seconds"][-1] if table else None, SECOND_SCALES, so_far)
+        for table in tables
+    ]
     if target.exists:
         never = Cell("–" if lacks_loss(run, target.kind) else "never" if run.finished else "not so far")
         bound: Bound = "≤" if target.is_passed_early(run.steps) else ""
-        for one in tables:
-            time = time_to_loss(one, target.loss, target.curve) if one else math.nan
+        for steps_table in tables:
+            time = time_to_loss(steps_table, target.loss, target.curve) if steps_table else math.nan
             row.append(never if time is None else build_quantity_cell(time, SECOND_SCALES).mark_bound(bound))
         sent = bytes_to_loss(run.steps, target.loss, target.curve)
         row.append(never if sent is None else build_quantity_cell(sent, SIZE_SCALES).mark_bound(bound))

@@ -42,14 +42,14 @@ def build_sweep_tables(rows: Sequence[tuple[RowTexts, RowTexts]], width: int) ->
         result_widths = narrow
     parts: list[list[str]] = [[]]
     for title in result_widths:
-        if parts[-1] and not fits(result_widths[one] for one in [*parts[-1], title]):
+        if parts[-1] and not fits(result_widths[name] for name in [*parts[-1], title]):
             parts.append([])
         parts[-1].append(title)
     style: dict[str, Any] = {"box": SIMPLE_HEAD, "show_edge": False, "pad_edge": False, "padding": (0, GAP - 1, 0, 0)}
     tables = []
     for part in parts:
         varied = (Column(Text(title), overflow="fold", min_width=size) for title, size in key_widths.items())
-        table = Table(*varied, *(Column(Text(titles[one]), no_wrap=True, justify="right") for one in part), **style)
+        table = Table(*varied, *(Column(Text(titles[name]), no_wrap=True, justify="right") for name in part), **style)
         for values, results in rows:
             table.add_row(*map(Text, values.values()), *(Text(results[title]) for title in part))
         tables.append(table)

@@ -35,7 +35,7 @@ def build_timing_table(comparison: Comparison) -> Table:
     rows: list[list[Cell | str]] = []
     for label, run in comparison.first_runs.items():
         changes = list_shown_changes(run) | ({CONNECTIONS_KEY: run.connections} if run.connections else {})
-        cells = [Cell(describe_buckets(one) or "–", one.get("buckets")) for one in taken[label].values()]
+        cells = [Cell(describe_buckets(choice) or "–", choice.get("buckets")) for choice in taken[label].values()]
         rows.append([label, " ".join(format_changes(changes)), *cells])
     header = ["method", "retimed with", *next(iter(taken.values()))]
     has_buckets = any(any(by_network.values()) for by_network in taken.values())

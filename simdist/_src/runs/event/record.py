@@ -139,7 +139,7 @@ class EventRecord:
             return session.host.collect_model(self.engine), peak
         try:
             if scenario.schedule.timeless:
-                snapshot = [one for one in self._snapshots if one.frontier <= self.step][-1]
+                snapshot = [snapshot for snapshot in self._snapshots if snapshot.frontier <= self.step][-1]
                 last = self.step
             elif scenario.schedule.resumable:  # the worker that reported the step has not completed another
                 snapshot = Snapshot(self.save_states(), EventLog(scenario.workers), replay=False)

@@ -97,7 +97,7 @@ class LockstepRecord:
         self.program.mesh_changes = changes
         if changes:
             former = list_former_conditions(changes, session.scenario.to_dict())
-            meshes = [*((one, build_step_simulator(one)) for one in former), self._mesh]
+            meshes = [*((conditions, build_step_simulator(conditions)) for conditions in former), self._mesh]
             self._mesh = meshes[0]
             first, simulator = self._mesh
             self._next_meshes = {one.after_step: mesh for one, mesh in zip(changes, meshes[1:], strict=True)}

@@ -423,7 +423,7 @@ class _Search:
     def _find_limiting_links(self, key: str, is_limit: bool) -> _NamedLinks:
         """Among the directions, sites or single links in use, return those that cost most, or else the slowest."""
         used = list(
-            islice((one for one in self._iter_links_by_rate(key) if self._count_bytes(one.indices)), _MAX_RATES)
+            islice((link for link in self._iter_links_by_rate(key) if self._count_bytes(link.indices)), _MAX_RATES)
         )
         best = used[0] if used else self._name_links(key)
         most = _MIN_SAVING

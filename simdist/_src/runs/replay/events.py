@@ -83,7 +83,9 @@ class EventSteps(RecordedSteps):
     @cached_property
     def busiest_ops(self) -> list[StepOps]:
         stages = [split_wave_stages(wave) if wave else () for wave in self.waves]
-        steps = [tuple(chain.from_iterable(map(stages.__getitem__, own))) for own in self._split_steps(self.busiest)]
+        steps = [
+            tuple(chain.from_iterable(map(stages.__getitem__, waves))) for waves in self._split_steps(self.busiest)
+        ]
         count = self.count_steps()
         return steps[:count] + [()] * (count - len(steps))
 
@@ -309,8 +311,8 @@ class EventReplay(ClockReplay):
         events = [one for _, one in restore_skipped(self._events, self._skips, is_transfer) if one.step - 1 in steps]
         if steps.start:
             events = [
-                replace(one, step=one.step - steps.start, start=one.start - origin, end=one.end - origin)
-                for one in events
+                replace(event, step=event.step - steps.start, start=event.start - origin, end=event.end - origin)
+                for event in events
             ]
         return build_ledger(self._mesh, events, self._symmetry)
 

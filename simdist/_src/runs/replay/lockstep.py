@@ -148,7 +148,9 @@ class LockstepReplay(ClockReplay):
 
     def list_arrivals(self) -> Column:
         # The predicted end of a non-blocking collective ignores later traffic, but such collectives end in order.
-        counts = {one: sum(x.stream == BACKGROUND_STREAM for x in one.graph.tasks) for one in self._list_timings()}
+        counts = {
+            timing: sum(x.stream == BACKGROUND_STREAM for x in timing.graph.tasks) for timing in self._list_timings()
+        }
         started = np.cumsum([counts[times.timing] for times in self.times])
         ended = np.maximum.accumulate(started - [len(times.timing.in_flight) for times in self.times])
         steps = np.maximum(np.searchsorted(ended, started), np.arange(len(started)))

@@ -66,7 +66,7 @@ def check_lower_bound(
 
     def find_violation(least: Column, times: Column) -> str | None:
         if steady is not None:
-            least, times = (np.diff(np.append(0.0, one)[[steady.start, steady.stop]]) for one in (least, times))
+            least, times = (np.diff(np.append(0.0, ends)[[steady.start, steady.stop]]) for ends in (least, times))
         early = np.flatnonzero(times + replayed.error_seconds < (1 - _TOLERANCE) * least)
         if not len(early):
             return None

@@ -38,7 +38,7 @@ def iter_compute_seconds(program: Sequence[StepOps], model: ComputeModel) -> Ite
 
 def sum_useful_seconds(program: Sequence[StepOps], model: ComputeModel, workers: Sequence[int] = ()) -> float:
     """Return :func:`simdist._src.clock.timing.compute.useful_work.useful_seconds` of the steps."""
-    if model.stragglers is not None or any(one.profile is not None for one in (model, *model.by_worker)):
+    if model.stragglers is not None or any(device.profile is not None for device in (model, *model.by_worker)):
         return useful_seconds(program, model, workers=workers)
     by_count: dict[int, list[WaveOps]] = defaultdict(list)
     for wave, count in count_waves(program):

@@ -145,7 +145,7 @@ class SteadyReplay(Replay):
         timelines = list(
             map(StepTimeline.scale, self._replayed.timelines[self._steps.start :], self._factors.tolist(), strict=False)
         )
-        wait = max(0.0, self.seconds - sum(one.end - one.start for one in timelines))
+        wait = max(0.0, self.seconds - sum(timeline.end - timeline.start for timeline in timelines))
         return [*timelines[:-1], replace(timelines[-1], end=timelines[-1].end + wait)]
 
     def release(self) -> None:

@@ -163,7 +163,10 @@ def _retime_and_collect(
     """Return a retiming's notes and, if ``run`` may be a node's copy, the written files by folder and name."""
     results = retime_run(run, over)
     folders = results.folders if may_be_copy else ()
-    files = {one: {file.name: file.read_bytes() for file in one.iterdir() if file.name in _WRITTEN} for one in folders}
+    files = {
+        folder: {file.name: file.read_bytes() for file in folder.iterdir() if file.name in _WRITTEN}
+        for folder in folders
+    }
     return results.notes, files
 
 
@@ -273,9 +276,11 @@ def retime_run(
 
 def _explain_latencies(points: Sequence[Conditions]) -> list[str]:
     """Return a note with the one-way latencies that differ from their ``network.latency``."""
-    distinct = {(one.network.topology, one.network.latency): one for one in points if one.network.latency}.values()
-    differing = [one for one in distinct if count_latencies(one.network, one.workers) not in (0, 1)]
-    texts = [format_latency(one.network, one.workers) for one in differing]
+    distinct = {
+        (point.network.topology, point.network.latency): point for point in points if point.network.latency
+    }.values()
+    differing = [point for point in distinct if count_latencies(point.network, point.workers) not in (0, 1)]
+    texts = [format_latency(point.network, point.workers) for point in differing]
     return [f"A route has several links, so the latency is {join_first(texts, 4)}"] if texts else []
 
 

@@ -67,7 +67,8 @@ def apply_profile(model: ComputeModel, file: ProfileFile, timed: HasTimingConfig
     """
     own = dict(find_work(timed))
     candidates = [
-        (_compare(own, dict(describe_work(upgrade_settings(one.scenario)))), one) for one in file.methods.values()
+        (_compare(own, dict(describe_work(upgrade_settings(method.scenario)))), method)
+        for method in file.methods.values()
     ]
     (passes, optimizer, method, layout, _), closest = min(candidates, key=lambda pair: [*map(len, pair[0])])
     if passes:

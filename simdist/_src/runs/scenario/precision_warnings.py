@@ -37,14 +37,14 @@ def review_gpu_settings(scenario: Scenario) -> Iterator[str]:
     """Report settings for GPUs that have no effect, or less than the user may expect."""
     compute = scenario.compute
     if scenario.precision.matmul is not None:
-        if lacking := [own.device for own in compute.list_devices() if "float8" not in own.sheet.peaks]:
+        if lacking := [group.device for group in compute.list_devices() if "float8" not in group.sheet.peaks]:
             yield f"precision.matmul: {lacking[0]} has no float8 matmuls, so they are timed as without it"
         else:
             yield "precision.matmul: fp8 only changes the time of the passes, not their values, bytes or memory"
     if scenario.computes_in == "bfloat16":
-        for own in compute.list_devices():
-            if own.sheet.kernels and "bfloat16" not in own.sheet.peaks:
-                yield f"{own.device} has no bfloat16, so its passes are timed in float32; float16 would be faster"
+        for settings in compute.list_devices():
+            if settings.sheet.kernels and "bfloat16" not in settings.sheet.peaks:
+                yield f"{settings.device} has no bfloat16, so its passes are timed in float32; float16 would be faster"
                 break
     if compute.operator_model is None:
         cause = "compute.mfu is set" if compute.sheet.kernels else f"{compute.device} is not a GPU preset"

@@ -279,7 +279,9 @@ def _note_mesh(scenario: Scenario, job: Job) -> Iterator[str]:
     mesh = scenario.mesh
     if mesh.one_hop and mesh.replicas > 2 and scenario.schedule.uniform:
         yield f"mesh.one_hop: has no effect because the mesh has {mesh.replicas} replicas instead of two"
-    if mesh.gradient_sync is not None and not (mesh.replicas > 1 and any(one.synced for one in job.layout().moving)):
+    if mesh.gradient_sync is not None and not (
+        mesh.replicas > 1 and any(piece.synced for piece in job.layout().moving)
+    ):
         reason = (
             "the mesh has one replica" if mesh.replicas == 1 else f"{scenario.optimizer.name} averages no gradients"
         )

@@ -239,7 +239,7 @@ def get_server_rate(compute: ComputeSettings) -> float:
 
     A custom device has PCIe, and a CPU an H100's rate.
     """
-    rates = (PCIE if own.device == CUSTOM else own.sheet.links for own in compute.list_devices())
+    rates = (PCIE if group.device == CUSTOM else group.sheet.links for group in compute.list_devices())
     return min(8 * rate if rate else H100_SERVER_RATE for rate in rates)
 
 

@@ -221,7 +221,7 @@ class CheckpointManager:
         whole = [newest, *islice(filter(_is_whole, reversed(folders[: end - 1])), self._keep - 1)]
         first = folders.index(whole[-1]) if len(whole) == self._keep else 0
         kept = next(filter(_is_whole, reversed(self._list_folders(spared))), None)
-        for old in (*folders[end:], *(one for one in folders[:first] if one not in self._pinned)):
+        for old in (*folders[end:], *(folder for folder in folders[:first] if folder not in self._pinned)):
             if old != kept:
                 shutil.rmtree(old, ignore_errors=True)
 

@@ -40,7 +40,7 @@ def flatten_with_indices(data: Mapping[str, Any], keys: Iterable[str]) -> dict[s
 
 def is_within(key: str, keys: Iterable[str]) -> bool:
     """Return whether a dotted key is among ``keys``, or in one of their sections."""
-    return any(key == one or key.startswith(f"{one}.") for one in keys)
+    return any(key == prefix or key.startswith(f"{prefix}.") for prefix in keys)
 
 
 def format_value(value: Any) -> str:

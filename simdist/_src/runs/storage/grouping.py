@@ -114,7 +114,7 @@ def identify_runs(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | No
     def decides(key: str) -> bool:
         return _defines_method(key) if by is None else is_within(key, by)
 
-    choices = [{key: value for key, value in one.items() if decides(key)} for one in settings]
+    choices = [{key: value for key, value in config.items() if decides(key)} for config in settings]
     labels = ["" if by is not None else str(scenario.get("label") or "") for scenario in scenarios]
     if by is None:
         labels = _separate_curves(labels, settings)
@@ -140,7 +140,7 @@ def _defines_method(key: str) -> bool:
 
 def _separate_curves(labels: Sequence[str], settings: Sequence[FlatSettings]) -> list[str]:
     """Name runs after their imported curves if nothing else tells them apart, so that none is dropped as a repeat."""
-    if not any("losses.file" in one for one in settings):
+    if not any("losses.file" in config for config in settings):
         return list(labels)
     twins: dict[str, list[int]] = {}
     for at, one in enumerate(settings):
@@ -187,7 +187,7 @@ def _flatten_scenario(scenario: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _check_group_keys(by: Sequence[str], settings: Sequence[FlatSettings]) -> None:
-    known = {key for one in settings for key in one}
+    known = {key for config in settings for key in config}
     known |= {key[:at] for key in known for at, letter in enumerate(key) if letter == "."}
     for key in by or [""]:
         if key not in known:
@@ -199,8 +199,10 @@ def _check_group_keys(by: Sequence[str], settings: Sequence[FlatSettings]) -> No
 
 def _varying_keys(alike: Sequence[FlatSettings], decides: Callable[[str], bool]) -> list[str]:
     """Return the keys whose values differ among the runs of one method."""
-    keys = dict.fromkeys(key for one in alike for key in one if not (decides(key) or _EXECUTION_KEYS.fullmatch(key)))
-    return [key for key in keys if len({canonical_json(one.get(key)) for one in alike}) > 1]
+    keys = dict.fromkeys(
+        key for config in alike for key in config if not (decides(key) or _EXECUTION_KEYS.fullmatch(key))
+    )
+    return [key for key in keys if len({canonical_json(config.get(key)) for config in alike}) > 1]
 
 
 # --- method labels -------------------------------------------------------------------------------------------------
@@ -223,7 +225,8 @@ def _name_methods(labels: Sequence[str], choices: Sequence[FlatSettings]) -> lis
 
 def _describe_differences(choices: Sequence[FlatSettings], labeled: bool) -> list[str]:
     heads = [
-        {"launch": format_script(one, find_distinct_arguments(one, choices)), **_primary_parts(one)} for one in choices
+        {"launch": format_script(config, find_distinct_arguments(config, choices)), **_primary_parts(config)}
+        for config in choices
     ]
     every = {key: [head.get(key, "") for head in heads] for key in dict.fromkeys(key for head in heads for key in head)}
     chosen = {key: texts for key, texts in every.items() if len(set(texts)) > 1}
@@ -281,9 +284,11 @@ def _secondary_parts(choices: Sequence[FlatSettings]) -> dict[str, list[str]]:
     The text is empty if all methods with the same implementation (for example the same optimizer) agree on the key.
     """
     parts = {}
-    for key in sorted({key for one in choices for key in one if not _PRIMARY_KEYS.fullmatch(key)}, key=_key_priority):
+    for key in sorted(
+        {key for config in choices for key in config if not _PRIMARY_KEYS.fullmatch(key)}, key=_key_priority
+    ):
         section = _section(key)
-        implementations = [str(one.get(f"{section}.{_SELECTORS.get(section)}")) for one in choices]
+        implementations = [str(config.get(f"{section}.{_SELECTORS.get(section)}")) for config in choices]
         if key == f"{section}.{_SELECTORS.get(section)}":
             implementations = [""] * len(choices)
         values: dict[str, set[str]] = {}

@@ -211,8 +211,8 @@ def find_differing_settings(scenarios: Sequence[Mapping[str, Any]]) -> dict[str,
     ``name`` and ``label`` are ignored.
     """
     settings = [flatten_config(scenario) for scenario in scenarios]
-    keys = sorted({key for one in settings for key in one} - {"name", "label"})
-    values = {key: [one.get(key) for one in settings] for key in keys}
+    keys = sorted({key for config in settings for key in config} - {"name", "label"})
+    values = {key: [config.get(key) for config in settings] for key in keys}
     return {key: row for key, row in values.items() if len(set(map(canonical_json, row))) > 1}
 
 

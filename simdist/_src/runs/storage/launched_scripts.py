@@ -51,8 +51,10 @@ def find_distinct_arguments(settings: Mapping[str, Any], everyone: Sequence[Mapp
     >>> find_distinct_arguments(runs[1], runs)
     ['--lr', '9']
     """
-    others = [_split_options(one) for one in everyone if format_script(one) == format_script(settings)]
-    return [word for option in _split_options(settings) if any(option not in one for one in others) for word in option]
+    others = [_split_options(words) for words in everyone if format_script(words) == format_script(settings)]
+    return [
+        word for option in _split_options(settings) if any(option not in words for words in others) for word in option
+    ]
 
 
 def _split_options(settings: Mapping[str, Any]) -> list[list[str]]:

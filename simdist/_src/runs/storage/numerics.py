@@ -76,7 +76,7 @@ def record_revision(environment: Mapping[str, Any], after_step: int) -> tuple[di
     """
     updated = {**environment, "timing_revision": TIMING_REVISION}  # resuming retimes the completed steps
     was_warned = get_latest_revision(environment) == NUMERICS_REVISION
-    changes = [one for one in updated.pop("numerics_changes", []) if one["after_step"] < after_step]
+    changes = [change for change in updated.pop("numerics_changes", []) if change["after_step"] < after_step]
     previous = get_latest_revision({**updated, "numerics_changes": changes})
     if previous != NUMERICS_REVISION and after_step:
         changes.append({"after_step": after_step, "revision": NUMERICS_REVISION})

@@ -290,8 +290,10 @@ def _parse_op(fields: dict[str, Any]) -> Op:
     if "then" in fields:
         fields["then"] = _parse_op({**fields["then"], "kind": "collective"})
     if "by_group" in fields:
-        fields["by_group"] = tuple(_parse_op({**own, "kind": "collective"}) for own in fields["by_group"])
-        if any(own.by_group or (own.op, own.axis) != (fields["op"], fields["axis"]) for own in fields["by_group"]):
+        fields["by_group"] = tuple(_parse_op({**entry, "kind": "collective"}) for entry in fields["by_group"])
+        if any(
+            entry.by_group or (entry.op, entry.axis) != (fields["op"], fields["axis"]) for entry in fields["by_group"]
+        ):
             raise ValueError(f"by_group: got other collectives; expected {fields['op']} on {fields['axis']}")
     if "after" in fields:
         fields["after"] = tuple(_check_index(distance, 2**31, "after") for distance in fields["after"])

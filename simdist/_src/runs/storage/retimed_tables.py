@@ -32,7 +32,9 @@ def write_step_columns(path: Path, columns: Mapping[str, NDArray[Any]]) -> None:
     """Write ``steps.parquet`` from columns of shape [steps]. NaN values and missing columns become null."""
     steps = len(columns["simulated_seconds"])
     given = {"step": np.arange(1, steps + 1), **columns}
-    arrays = [_convert(given[one.name]) if one.name in given else pa.nulls(steps, one.type) for one in STEPS_SCHEMA]
+    arrays = [
+        _convert(given[field.name]) if field.name in given else pa.nulls(steps, field.type) for field in STEPS_SCHEMA
+    ]
     _write_steps(path, pa.Table.from_arrays(arrays, names=STEPS_SCHEMA.names))
 
 

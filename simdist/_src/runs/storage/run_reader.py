@@ -444,8 +444,8 @@ def read_run(folder: Path) -> Run:
     found = [_read_retiming(path.parent, steps) for path in sorted(folder.glob("retimed/[!.]*/network.yaml"))]
     retimed = [retiming for retiming in found if retiming is not None]
     retimed.sort(key=lambda retiming: (retiming.bandwidth, retiming.path.name))
-    current = tuple(one for one in retimed if _is_current(one, summary, steps))
-    outdated = tuple(one.path for one in retimed if one not in current)
+    current = tuple(result for result in retimed if _is_current(result, summary, steps))
+    outdated = tuple(result.path for result in retimed if result not in current)
     return Run(folder, scenario, summary, steps, current, outdated, original=saved)
 
 

@@ -45,13 +45,17 @@ class MethodTuning(FileSchema):
     @property
     def best(self) -> SavedTrial | None:
         """The trial with the chosen values; None while tuning is in progress."""
-        return next((one for one in self.trials if canonical_json(one.changes) == canonical_json(self.chosen)), None)
+        return next(
+            (trial for trial in self.trials if canonical_json(trial.changes) == canonical_json(self.chosen)), None
+        )
 
     @property
     def tied_trials(self) -> list[SavedTrial]:
         """The other trials that lose to the best by at most one standard deviation of the per-seed loss gaps."""
         return [
-            one for one in self.trials if self.best is not None and one is not self.best and _is_tied(self.best, one)
+            trial
+            for trial in self.trials
+            if self.best is not None and trial is not self.best and _is_tied(self.best, trial)
         ]
 
     @property

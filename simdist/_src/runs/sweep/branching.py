@@ -100,8 +100,8 @@ def remove_branch_checkpoints(points: Sequence[Point], out: Path) -> None:
 def _list_branch_steps(point: Point, family: Sequence[Point]) -> set[int]:
     """Return the steps after which a point, or a shorter one of its family, leaves the shared steps."""
     longest = point.scenario.steps
-    branching = (one for one in family if _MIN_BRANCH_LENGTH * longest <= one.scenario.steps <= longest)
-    return {count_shared_steps(one.scenario) for one in branching} - {0}
+    branching = (point for point in family if _MIN_BRANCH_LENGTH * longest <= point.scenario.steps <= longest)
+    return {count_shared_steps(point.scenario) for point in branching} - {0}
 
 
 def _add_checkpoints(point: Point, family: Sequence[Point]) -> Point:
@@ -112,7 +112,7 @@ def _add_checkpoints(point: Point, family: Sequence[Point]) -> Point:
 
 def _find_checkpoint(point: Point, family: Sequence[Point], out: Path) -> Checkpoint | None:
     """Return the latest intact checkpoint in a family's runs that precedes both their decay and that of ``point``."""
-    limits = {one.name: min(map(count_shared_steps, (one.scenario, point.scenario))) for one in family}
+    limits = {other.name: min(map(count_shared_steps, (other.scenario, point.scenario))) for other in family}
     best = None
     for name in sorted(limits, key=limits.__getitem__, reverse=True):
         if best is not None and best.step >= limits[name]:

@@ -44,7 +44,7 @@ def describe_growing_batch(sweep: Sweep, scenarios: Sequence[Scenario]) -> str:
     if not all(map(_get_batch, scenarios)):
         return ""
     batches = {
-        workers: min(round((_get_batch(one) or 0) * count_micro_batches(one)) for one in some)
+        workers: min(round((_get_batch(scenario) or 0) * count_micro_batches(scenario)) for scenario in some)
         for workers, some in group_by(scenarios, lambda scenario: scenario.workers).items()
     }
     smallest = batches[min(batches)]

@@ -115,6 +115,8 @@ def _launch_with_hint(
     for index, (point, message) in enumerate(launch(todo, out, board)):
         yield point, message
         if index == 1 and not message and not board.has_speed_hint:
-            rest = [one.scenario for one in todo[2:]]
+            rest = [point.scenario for point in todo[2:]]
             pace = read_summary(out / point.name).get("wall_seconds", 0.0) / point.scenario.steps
-            board.show_speed_hint(suggest_faster_options(rest, len(rest), pace * sum(one.steps for one in rest)))
+            board.show_speed_hint(
+                suggest_faster_options(rest, len(rest), pace * sum(scenario.steps for scenario in rest))
+            )

@@ -126,7 +126,7 @@ def is_point_finished(
     done = summary.get("status") == "done" and summary.get("steps", wanted["steps"]) >= wanted["steps"]
     done = done or (or_diverged and summary.get("status") == "diverged")
     if differences := diff_saved_scenario(folder, wanted):
-        stale = [str(one) for one in dict.fromkeys([folder, *others])]
+        stale = [str(path) for path in dict.fromkeys([folder, *others])]
         raise InputError(
             f"--out: got {str(folder)!r}, which holds {'the finished' if done else 'an unfinished'} run of another "
             f"scenario ({differences}); expected a new folder: choose another --out, or delete "

@@ -96,7 +96,7 @@ def find_starts(points: Sequence[GridPoint[Scenario]]) -> tuple[dict[str, Shared
     workloads = {point.name: describe_workload(point.scenario) for point in points}
     failures: dict[str, str] = {}
     # A point may fail for its mesh or its optimizer, so the next one of the workload takes its turn.
-    while waiting := [one for one in points if workloads[one.name] not in known and one.name not in failures]:
+    while waiting := [point for point in points if workloads[point.name] not in known and point.name not in failures]:
         first = {workloads[point.name]: point for point in reversed(waiting)}.values()
         starts, failed = _build_starts({point.name: point.scenario for point in first})
         failures |= failed

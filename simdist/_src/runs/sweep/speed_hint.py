@@ -30,7 +30,7 @@ def suggest_faster_options(scenarios: Sequence[Scenario], runs: int, seconds: fl
         return ""
     stacking = _find_stacking_option(scenarios, runs)
     parts = [f"`{stacking}` (batched workers)"] if stacking else []
-    if all(one.engine.name != "ray" and one.engine.device == "cpu" for one in scenarios):
+    if all(scenario.engine.name != "ray" and scenario.engine.device == "cpu" for scenario in scenarios):
         by_cores = count_cores() // max(map(resolve_num_threads, scenarios))
         by_memory = machine_memory() // peak_rss_bytes() - 1  # this process stays
         count = max(1, min(runs, by_cores, by_memory))
@@ -51,7 +51,11 @@ def _find_stacking_option(scenarios: Sequence[Scenario], runs: int) -> str:
                 task = build_task(alike[0], hosts_workers=False)
         except Exception:  # user code can raise anything, which its own run reports without ending the others
             return ""
-        unstacked = [one for one in alike if not (one.engine.name == "auto" and is_stacking_worthwhile(one, task))]
-        gains = [estimate_stacking_gain(one, task) for one in unstacked if one.engine.device == "cpu"]
+        unstacked = [
+            scenario
+            for scenario in alike
+            if not (scenario.engine.name == "auto" and is_stacking_worthwhile(scenario, task))
+        ]
+        gains = [estimate_stacking_gain(scenario, task) for scenario in unstacked if scenario.engine.device == "cpu"]
         total += sum(gains) * runs / len(scenarios)
     return option if total >= WORTHWHILE_SECONDS else ""

@@ -63,7 +63,9 @@ def check_stored_starts(out: Path, scenarios: Mapping[str, Scenario], finished: 
 
 def _pin_stored_commits(runs: Collection[Path], scenarios: Iterable[Scenario]) -> None:
     """Resolve each revision on huggingface.co as the stored runs did, as a resumed run does."""
-    for scenario in {describe_workload(one): one for one in scenarios if list_hub_models(one)}.values():
+    for scenario in {
+        describe_workload(scenario): scenario for scenario in scenarios if list_hub_models(scenario)
+    }.values():
         for run in runs:
             commits = get_commits(restore_model(scenario, run))
             for name, commit in commits.items():

@@ -55,7 +55,9 @@ class RunMetadata:
 def build_run_metadata(folder: Path, scenario: Mapping[str, Any]) -> RunMetadata:
     """Build the tracker metadata for the run in a folder."""
     path = folder.resolve()
-    groups = [one for one in path.parents[:_MAX_DEPTH] if detect_folder_kind(one) in ("sweep", "study", "tuning")]
+    groups = [
+        parent for parent in path.parents[:_MAX_DEPTH] if detect_folder_kind(parent) in ("sweep", "study", "tuning")
+    ]
     # Join the path components, because a tuning trial nests one run per seed inside its folder.
     point = ",".join(path.relative_to(groups[0]).parts) if groups else ""
     name = point or scenario.get("label") or path.name

@@ -51,7 +51,9 @@ def _count(method: Aggregation, links: Sequence[ReductionContext], values: Seque
         return method.combine(gradients, states, contexts)
 
     def finish(count: Count) -> Count:
-        merged = (merge_work(part._replace(matrices=0, is_batched=True) for part in own) for own in count.matrix_work)
+        merged = (
+            merge_work(part._replace(matrices=0, is_batched=True) for part in parts) for parts in count.matrix_work
+        )
         return count._replace(matrix_work=tuple(merged)).add_declared()
 
     is_named = not declares(method, "ignores_parameter_names")

@@ -92,7 +92,7 @@ class AdamWBase(Rule):
         # One shard's update is a small part of its step, which does not repay numba's 130 MB in every actor.
         is_one_shard = stack.mesh.shards > 1 and worker.index is not None
         if not is_one_shard and type(self).decayed is Rule.decayed and can_compile(x, corrections):
-            divisors = [float(one.max()) for one in corrections]
+            divisors = [float(correction.max()) for correction in corrections]
             update_compiled(tensors, self.betas, divisors, lr, self.eps, float(self.decayed(stack, x.new_ones(()), lr)))
             return AdamWState(state.mean, state.square, step)
         self._overwrite(stack, tensors, corrections, lr)
@@ -117,7 +117,7 @@ class AdamWBase(Rule):
         """
         beta1, beta2 = self.betas
         x = tensors[0]
-        corrections = [one.expand_as(x) if one.ndim else one for one in corrections]
+        corrections = [correction.expand_as(x) if correction.ndim else correction for correction in corrections]
         for block in iter_blocks(x.shape, None if x.is_cpu else _DEVICE_BLOCK_ELEMENTS):
             param, g, mean, square, first, second = (t[block] if t.ndim else t for t in (*tensors, *corrections))
             change = (1 - beta1) * g
@@ -166,7 +166,9 @@ class _PendingMoments(NamedTuple):
             settings: dict[str, Any] = {"beta1": beta1, "beta2": beta2, "weight_decay": rule._get_decay(stack)}
             torch._fused_adamw_(*lists, [], steps, lr=lr, eps=rule.eps, amsgrad=False, maximize=False, **settings)
             return
-        corrections = [split_like(one, shards) for one in rule._compute_corrections(step, state.mean.dtype)]
+        corrections = [
+            split_like(correction, shards) for correction in rule._compute_corrections(step, state.mean.dtype)
+        ]
         for *tensors, first_correction, second_correction in zip(*lists, *corrections, strict=True):
             rule._overwrite(stack, tensors, [first_correction, second_correction], lr)
 

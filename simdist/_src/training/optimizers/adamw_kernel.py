@@ -25,7 +25,9 @@ def can_compile(x: Tensor, corrections: Sequence[Tensor]) -> bool:
     """Return whether :func:`update_compiled` suits the stack ``x`` with these bias corrections of its entries."""
     # The loops use one thread, so torch is as fast with three.
     large = x.numel() >= MIN_COMPILED_ELEMENTS and torch.get_num_threads() <= 2
-    return large and x.dtype == torch.float32 and all(one.min() == one.max() for one in corrections)
+    return (
+        large and x.dtype == torch.float32 and all(correction.min() == correction.max() for correction in corrections)
+    )
 
 
 def update_compiled(

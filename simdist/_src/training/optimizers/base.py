@@ -265,7 +265,7 @@ class Rule(Settings, ABC):
 
         Returns one optimizer state per item of ``inputs``. Store the statistics in these states for :meth:`update`.
         """
-        return [one.state for one in inputs]
+        return [step.state for step in inputs]
 
     async def prepare_with_closure(self, inputs: Sequence[StepInputs], closure: Closure, worker: Worker) -> list[Any]:
         """Compute what an optimizer step needs from the loss or its Hessian, before any parameter is updated.

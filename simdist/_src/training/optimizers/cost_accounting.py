@@ -79,13 +79,13 @@ async def prepare_updates(
 
 
 async def _prepare_timed_step(rule: Rule, inputs: Sequence[StepInputs], worker: Worker) -> list[Any]:
-    stacks = tuple(one.stack for one in inputs)
+    stacks = tuple(step.stack for step in inputs)
 
     def prepare(values: Any) -> Coroutine[Any, Any, Any]:
         steps = [StepInputs(stack, *own) for stack, own in zip(stacks, values, strict=True)]
         return rule.prepare_step(steps, make_first_worker(worker))
 
-    stand_ins = StandIns([one[1:] for one in inputs], worker, [_get_counter_shape(stack) for stack in stacks])
+    stand_ins = StandIns([step[1:] for step in inputs], worker, [_get_counter_shape(stack) for stack in stacks])
     count = count_call(rule, (stacks, describe_worker(worker)), stand_ins, prepare, _has_user_code)
     return await charge_work(rule.prepare_step(inputs, worker), rule.name, [count], partial(_request, worker, None))
 

@@ -173,7 +173,7 @@ class StackAxis:
             part = await collective(self._restrict(owners, send=True), owned[..., entries, :, :])
             return pad_batch(torch.unflatten(part, -3, (owners, -1)), -4, self._holders)
 
-        parts = await together(*(collect(*one) for one in self._divide()))
+        parts = await together(*(collect(*part) for part in self._divide()))
         return torch.cat(parts, -3).flatten(-4, -3).narrow(-3, 0, self._count).contiguous()
 
     def _divide(self) -> list[tuple[int, slice]]:

@@ -192,7 +192,9 @@ def _advance_counters(before: list[Any], state: Any, steps: int) -> Any:
 
 
 def _make_worker(mesh: MeshShape, index: int) -> Worker:
-    axes = (Axis.from_rank(one, mesh.size(one), mesh.place(one, index)) for one in ("replicas", "shards", "workers"))
+    axes = (
+        Axis.from_rank(name, mesh.size(name), mesh.place(name, index)) for name in ("replicas", "shards", "workers")
+    )
     return Worker(index, mesh.workers, Mesh(*axes), 0, ModelFreeOps(index)).labelled("optimizer")
 
 

@@ -26,9 +26,10 @@ def split_by_dtype(whole: PassPart, traced: Sequence[DtypeFlops], *, backward: b
     if not (traced and whole.flops):
         return [whole]
     inherited = ("", "bfloat16", "float16") if whole.dtype == "float8" else ("",)
-    traced = [one._replace(dtype=whole.dtype) if one.dtype in inherited else one for one in traced]
+    traced = [share._replace(dtype=whole.dtype) if share.dtype in inherited else share for share in traced]
     matmuls, attention = (
-        _find_shares([one for one in traced if one.is_attention == kind] or traced, backward) for kind in (False, True)
+        _find_shares([share for share in traced if share.is_attention == kind] or traced, backward)
+        for kind in (False, True)
     )
     dtypes = list(matmuls | attention)
     if len(dtypes) == 1:
@@ -51,8 +52,8 @@ def split_by_dtype(whole: PassPart, traced: Sequence[DtypeFlops], *, backward: b
 
 def _find_shares(traced: Sequence[DtypeFlops], backward: bool) -> dict[MatmulDtype, float]:
     # A reentrant checkpoint or a custom function hides from the forward pass what is differentiated.
-    backward = backward and any(one.backward for one in traced)
+    backward = backward and any(share.backward for share in traced)
     totals: dict[MatmulDtype, float] = defaultdict(float)
-    for one in traced:
-        totals[one.dtype] += one.backward if backward else one.forward
+    for traced_share in traced:
+        totals[traced_share.dtype] += traced_share.backward if backward else traced_share.forward
     return {dtype: flops / sum(totals.values()) for dtype, flops in totals.items() if flops}

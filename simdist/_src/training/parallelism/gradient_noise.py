@@ -113,7 +113,7 @@ async def _simulate_pass(replica: Replica, worker: Worker, scales: CostScales) -
         operators += [segment.backward_operators, recomputed]
     numel = sum(unit.numel for unit in replica.layout.units)
     traffic = 3 * numel * getattr(torch, job.computes_in).itemsize
-    traced = [one for segment in forward for one in segment.dtypes]
+    traced = [share for segment in forward for share in segment.dtypes]
     parts = split_by_dtype(PassPart(job.computes_in, flops, add_operators(operators)), traced)
     await issue_parts(worker, [("forward and backward", traffic, parts)])
     await worker.compute(3.0 * numel, "sums", memory_bytes=traffic, work="elementwise", kernels=2)

@@ -218,7 +218,7 @@ class Job:
     @property
     def gradient_rule(self) -> GradientRule | None:
         """The job's first gradient transform that runs extra forward and backward passes, such as SAM, or None."""
-        return next((one for one in self.transforms if isinstance(one, GradientRule)), None)
+        return next((transform for transform in self.transforms if isinstance(transform, GradientRule)), None)
 
     @property
     def privacy(self) -> GaussianMechanism | None:
@@ -227,7 +227,7 @@ class Job:
             return None
         from simdist._src.training.parallelism.privacy.mechanism import GaussianMechanism
 
-        return next((one for one in self.transforms if isinstance(one, GaussianMechanism)), None)
+        return next((transform for transform in self.transforms if isinstance(transform, GaussianMechanism)), None)
 
     def add_transform(self, transform: GradientTransform, *, first: bool = False) -> Job:
         """Return a copy of the job with ``transform`` (e.g. SAM) appended to its gradient transforms, or prepended."""
@@ -431,7 +431,7 @@ class Job:
             for part, count in ((segment.forward_operators, forward), (segment.backward_operators, backward))
         )
         if flops:
-            traced = [one for segment in segments for one in segment.dtypes]
+            traced = [share for segment in segments for share in segment.dtypes]
             parts = split_by_dtype(PassPart(self.computes_in, flops, operators), traced)
             await issue_parts(worker.labelled(what), [(what, 0.0, parts)])
 

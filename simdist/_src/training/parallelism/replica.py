@@ -198,7 +198,11 @@ class Replica(ReplicaPasses):
             other.reduction = Reduction(self.layout)  # compressors and attacks must not alter Hessian products
             return (await other._run_passes(worker, state._replace(buffers=before), step, data_shard))[1]
 
-        if rules := [gradient] if gradient else [one for one in transforms if isinstance(one, GradientRule)]:
+        if (
+            rules := [gradient]
+            if gradient
+            else [transform for transform in transforms if isinstance(transform, GradientRule)]
+        ):
             for transform in transforms:
                 transform.allow_further_passes()
             params = self.layout.unstack(state.params)

@@ -354,7 +354,7 @@ class _StepPasses:
             await self._differentiate(micros, full)
         del full
         reducer = self._reducer
-        for _ in range(sum(one.extra_backward_passes for one in replica.job.transforms)):
+        for _ in range(sum(transform.extra_backward_passes for transform in replica.job.transforms)):
             await reducer.backward(worker, self.local, {}, self.memories, self._step, scales=scales)
             if replica.layout.secondary_shards > 1:
                 reducer = copy(reducer)

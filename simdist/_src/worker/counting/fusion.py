@@ -92,7 +92,7 @@ class FusedKernels:
         size = max((x.numel() for x in results), default=0)
         for x in operands:
             value, numel = self._values[_identify(x)], count_distinct(x)
-            if value.reads and size > numel and any(one.numel > THREAD_BLOCK_ELEMENTS * numel for one in value.reads):
+            if value.reads and size > numel and any(read.numel > THREAD_BLOCK_ELEMENTS * numel for read in value.reads):
                 self.store([x])
                 self._values[_identify(x)] = _Value(value.stage + 1)
         stage = max([self._first_stage, *(self._values[_identify(x)].stage for x in operands)])
@@ -101,7 +101,9 @@ class FusedKernels:
             key, numel = _identify(x), count_distinct(x)
             value = self._values[key]
             # The result of an earlier stage is computed again, unless writing and reading it moves less.
-            if value.stage < stage and 2 * x.untyped_storage().nbytes() < sum(one.nbytes for one in value.reads or ()):
+            if value.stage < stage and 2 * x.untyped_storage().nbytes() < sum(
+                read.nbytes for read in value.reads or ()
+            ):
                 self.store([x])
                 value = self._values[key]
             if value.reads is None:

@@ -36,7 +36,9 @@ def list_tensors(values: Any) -> list[Tensor]:
 def list_written_arguments(func: Any) -> tuple[str, ...]:
     """Return the names of the arguments whose values an operator overwrites."""
     arguments = () if torch.Tag.inplace_view in func.tags else func._schema.arguments
-    return tuple(one.name for one in arguments if one.alias_info is not None and one.alias_info.is_write)
+    return tuple(
+        argument.name for argument in arguments if argument.alias_info is not None and argument.alias_info.is_write
+    )
 
 
 def call_on_meta(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -102,4 +104,6 @@ def _describe(x: Tensor) -> Tensor:
 def _broadcast(tensors: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
     ndim = max(x.ndim for x in tensors)
     sizes = zip(*((1,) * (ndim - x.ndim) + x.shape for x in tensors), strict=True)
-    return torch.empty([next((size for size in own if size != 1), 1) for own in sizes], dtype=dtype, device=META)
+    return torch.empty(
+        [next((size for size in candidates if size != 1), 1) for candidates in sizes], dtype=dtype, device=META
+    )

@@ -188,8 +188,8 @@ def _count(
             if isinstance(wave, Offer):
                 answers = None
                 continue
-            answers = [answer_alone(one) if isinstance(one, Collective) else None for one in wave]
-            declared += [_to_work(one) for one in wave if is_device_compute(one)]
+            answers = [answer_alone(request) if isinstance(request, Collective) else None for request in wave]
+            declared += [_to_work(request) for request in wave if is_device_compute(request)]
             messages = [pair for pair in zip(wave, answers, strict=True) if pair[1] is not None]
             for request, answer in messages:
                 sent = flow.select_tracked([request.tensor])
@@ -224,7 +224,7 @@ async def charge_work[T](
         if index == 0 if is_elementwise_first else is_last:
             parts = [[*own, count.elementwise] for own, count in zip(parts, counts, strict=True)]
         if declared:  # in a branch on values that the count did not take, they add to it in full
-            excess = find_excess(list(map(_to_work, declared)), [part for one in counts for part in one.declared])
+            excess = find_excess(list(map(_to_work, declared)), [part for count in counts for part in count.declared])
             parts[0] = merge_work([*parts[0], *excess])
         return [request(i, part) for i, own in enumerate(parts) for part in own if part.flops or part.memory_bytes]
 

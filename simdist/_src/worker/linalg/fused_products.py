@@ -17,6 +17,6 @@ def add_product(x: Tensor, left: Tensor, right: Tensor, beta: float, alpha: floa
         return torch.add(x if beta == 1 else beta * x, left @ right, alpha=alpha, out=out)
     if x.ndim <= 3:
         return (torch.baddbmm if batch else torch.addmm)(x, left, right, beta=beta, alpha=alpha, out=out)
-    x, left, right = (one.expand(*batch, -1, -1).flatten(0, -3) for one in (x, left, right))
+    x, left, right = (tensor.expand(*batch, -1, -1).flatten(0, -3) for tensor in (x, left, right))
     flat = add_product(x, left, right, beta, alpha, None if out is None else out.view(x.shape))
     return flat.reshape(*batch, *x.shape[-2:])

@@ -18,8 +18,8 @@ def parse_intervals(text: str, path: str, period: float | None) -> tuple[list[fl
     if not first.intervals:
         raise InputError(f"got {path}, an iperf3 test without intervals; expected a test with -i above 0")
     # Add up the durations, because the clock restarts after omitted intervals.
-    times = [0.0, *accumulate(one.end - one.start for one in first.intervals[:-1])]
-    rates = [float(one.rate) for one in first.intervals]
+    times = [0.0, *accumulate(interval.end - interval.start for interval in first.intervals[:-1])]
+    rates = [float(interval.rate) for interval in first.intervals]
     if period is not None and times[-1] >= period:
         raise InputError(
             f"{path}: got an interval at {times[-1]:g} seconds; expected less than network.trace.period {period:g}"

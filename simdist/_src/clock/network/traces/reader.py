@@ -80,7 +80,10 @@ def read_trace_file(trace: BandwidthTrace) -> ParsedTrace:
     parsed = _parse(trace, read_table_text(Path(trace.path), "network.trace"))
     if trace.link not in (None, "*") and any(series.link not in (None, "*") for series in parsed.series):
         raise InputError(f"network.trace.link: got {trace.link!r}; expected null, because {trace.path} names its links")
-    named = (one if one.link not in (None, "*") else replace(one, link=trace.link or one.link) for one in parsed.series)
+    named = (
+        track if track.link not in (None, "*") else replace(track, link=trace.link or track.link)
+        for track in parsed.series
+    )
     return parsed._replace(series=[*named])
 
 
@@ -109,15 +112,15 @@ def _parse(trace: BandwidthTrace, text: str) -> ParsedTrace:
 def _parse_table(trace: BandwidthTrace, sheet: CsvTable, format: TraceFormat) -> ParsedTrace:
     _check_settings(trace, format)
     columns = _columns_from_header(sheet) if format == "csv" else dict(enumerate(_columns_without_header(trace, sheet)))
-    time, value, *link = (_apply_unit(trace, sheet, one) for one in columns.values())
+    time, value, *link = (_apply_unit(trace, sheet, column) for column in columns.values())
     sheet = sheet.select(list(columns), _EXPECTED, None if format == "csv" else (time.heading, value.heading))
     series = _group_series(trace, sheet, time, value, by_link=bool(link))
-    for one in series:
-        comes_up = any(one.values) if trace.period is not None else one.values[-1] > 0
+    for track in series:
+        comes_up = any(track.values) if trace.period is not None else track.values[-1] > 0
         if not comes_up:
             raise InputError(
-                f"{one.last_row_location}: got a trace that leaves {one.link or '*'!r} down permanently; expected a "
-                "last row above zero, or network.trace.period and some row above zero"
+                f"{track.last_row_location}: got a trace that leaves {track.link or '*'!r} down permanently; "
+                "expected a last row above zero, or network.trace.period and some row above zero"
             )
     return ParsedTrace(series, trace.period, sheet.notes)
 

@@ -33,7 +33,7 @@ def build_trace_variation(
             implausible as bit/s, or if it is unknown which links follow it.
     """
     recording = read_trace_file(trace)
-    if not slow and len(set(bandwidths.tolist())) > 1 and any(one.link is None for one in recording.series):
+    if not slow and len(set(bandwidths.tolist())) > 1 and any(track.link is None for track in recording.series):
         raise InputError(
             "network.trace.link: got null for a network whose links have different rates of their own; expected the "
             f"name or pattern of the measured links, such as {links[int(bandwidths.argmin())]!r}, or '*' for all"
@@ -45,8 +45,8 @@ def find_replaced_links(trace: BandwidthTrace | None, links: Sequence[str], slow
     """Return the indices of the links whose rates a trace replaces. A trace of factors replaces none."""
     if trace is None:
         return frozenset()
-    series = (one for one in read_trace_file(trace).series if one.absolute)
-    return frozenset(index for one in series for index in _match(one, links, slow, trace.path))
+    series = (track for track in read_trace_file(trace).series if track.absolute)
+    return frozenset(index for track in series for index in _match(track, links, slow, trace.path))
 
 
 def _match(series: LinkSeries, links: Sequence[str], slow: Collection[int], path: str) -> list[int]:
@@ -59,37 +59,37 @@ class _TraceVariation(Variation):
     ) -> None:
         series, self._period = recording.series, recording.period
         self._series = series
-        self._times = sorted({time for one in series for time in one.times})
+        self._times = sorted({time for track in series for time in track.times})
         self.span = self._period or self._times[-1]
         self._count = len(links)
         self._links: list[list[int]] = []
         # Per series, the divisor that converts values to factors: the nominal bandwidths, or one.
         self._divisors: list[Floats] = []
         pattern_of: dict[int, str | None] = {}
-        for one in series:
-            matched = _match(one, links, slow, path)
+        for track in series:
+            matched = _match(track, links, slow, path)
             for link in matched:
                 if link in pattern_of:
                     raise InputError(
-                        f"{path}: got rows for {pattern_of[link]!r} and for {one.link!r}, which both match the link "
+                        f"{path}: got rows for {pattern_of[link]!r} and for {track.link!r}, which both match the link "
                         f"{links[link]!r}; expected each link to match only one of them"
                     )
-                pattern_of[link] = one.link
+                pattern_of[link] = track.link
             self._links.append(matched)
-            self._divisors.append(bandwidths[matched] if one.absolute else np.ones(len(matched)))
-        for one, divisor in zip(series, self._divisors, strict=True):
-            _check_unit(path, one, divisor)
+            self._divisors.append(bandwidths[matched] if track.absolute else np.ones(len(matched)))
+        for track, divisor in zip(series, self._divisors, strict=True):
+            _check_unit(path, track, divisor)
 
     @property
     def nominal(self) -> Floats:
-        return self._spread([max(one.values) for one in self._series])
+        return self._spread([max(track.values) for track in self._series])
 
     def shift(self, fraction: float) -> Variation | None:
-        return super().shift(fraction) if any(min(one.values) < max(one.values) for one in self._series) else None
+        return super().shift(fraction) if any(min(track.values) < max(track.values) for track in self._series) else None
 
     def factors(self, now: float) -> Floats:
         time = self._times[self._change_index(now)]
-        return self._spread([one.values[bisect_right(one.times, time) - 1] for one in self._series])
+        return self._spread([track.values[bisect_right(track.times, time) - 1] for track in self._series])
 
     def _spread(self, values: Sequence[float]) -> Floats:
         """Return the factor of each link, given a value of each series."""

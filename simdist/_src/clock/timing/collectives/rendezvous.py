@@ -53,7 +53,7 @@ class Rendezvous:
     def post_send(self, source: int, op: SendOp, arrived: Callable[[], None]) -> None:
         """Post a send, which starts once the receiver has posted a matching receive."""
         posted = _PostedSend(source, op, arrived)
-        notification = next((one for one in self._notifications[op.to] if one.matches(source, op.tag)), None)
+        notification = next((notice for notice in self._notifications[op.to] if notice.matches(source, op.tag)), None)
         if notification is None:
             self._sends[op.to].append(posted)
             return

@@ -140,7 +140,10 @@ class RouteSet:
 
     def describe_segment(self, size: IntArray) -> Hashable:
         """Return a key that the route sets of the same groups share only if :meth:`time_segment` gives equal times."""
-        sent = [(one.groups.tobytes(), size[one.messages % len(size)].tobytes()) for one in self._classes]
+        sent = [
+            (route_class.groups.tobytes(), size[route_class.messages % len(size)].tobytes())
+            for route_class in self._classes
+        ]
         return self._kinds, *sent
 
     @property

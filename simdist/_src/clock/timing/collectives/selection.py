@@ -206,7 +206,7 @@ class AlgorithmSelector:
         """
         [(transfers, _)] = rounds
         links = [self._network.route(group[sender], group[receiver]).links for sender, receiver, _ in transfers]
-        routes = [tail._replace(links=own) for own in links]
+        routes = [tail._replace(links=link_set) for link_set in links]
         sizes = [size for *_, size in transfers]
         return float(drain(self._network.sharing, routes, sizes, start).max())
 

@@ -282,7 +282,9 @@ class ComputeSettings(Settings):
 
     def find_device(self, memory_bytes: float | None) -> str:
         """Return the name of the workers' device that has the given memory size."""
-        matching = (own.device for own in map(self.resolve_group, self.groups) if own.memory_bytes == memory_bytes)
+        matching = (
+            group.device for group in map(self.resolve_group, self.groups) if group.memory_bytes == memory_bytes
+        )
         return next(matching, self.device)
 
     @property
@@ -346,7 +348,7 @@ class ComputeSettings(Settings):
     @property
     def nccl_gpu(self) -> Gpu:
         """The kind of server that NCCL finds. Ranks agree on their algorithms, so the least capable device decides."""
-        return min((own.sheet.nccl for own in self.list_devices()), key=get_args(Gpu).index)
+        return min((device.sheet.nccl for device in self.list_devices()), key=get_args(Gpu).index)
 
     @property
     def operator_model(self) -> OperatorModel | None:

@@ -115,7 +115,9 @@ class Stragglers(Settings, ABC):
     def survey(self, workers: int) -> Survey:
         """Return the steps from which a plan draws its stragglers."""
         at = self.slowness(workers)
-        severities = np.array([max(max(one) - 1, 1 - min(one)) for one in map(at, range(1, _SURVEYED_STEPS + 1))])
+        severities = np.array(
+            [max(max(factors) - 1, 1 - min(factors)) for factors in map(at, range(1, _SURVEYED_STEPS + 1))]
+        )
         mean = float(severities.mean())
         return Survey(at, severities, mean, 2 * float(severities.std()) / math.sqrt(_SURVEYED_STEPS) / (mean or 1.0))
 

@@ -54,7 +54,7 @@ def find_compute_range(compute: ComputeSettings) -> ComputeRange:
     """Return the range of the passes' time under the given settings; the widest one if workers differ."""
     if compute.groups:
         ranges = [find_compute_range(compute.resolve_group(group)) for group in compute.groups]
-        return ComputeRange(min(one.low for one in ranges), max(one.high for one in ranges))
+        return ComputeRange(min(span.low for span in ranges), max(span.high for span in ranges))
     if compute.profile is not None or not (compute.operator_model or _guesses_mfu(compute)):
         return GIVEN_MFU
     unmeasured = GUESSED_MFU
@@ -74,7 +74,7 @@ def _guesses_mfu(compute: ComputeSettings) -> bool:
 def is_estimated(compute: ComputeSettings) -> bool:
     """Return whether the time of the passes rests on no figure from the user."""
     devices_used = compute.list_devices()
-    return compute.profile is None and compute.scale is None and any(one.operator_model for one in devices_used)
+    return compute.profile is None and compute.scale is None and any(device.operator_model for device in devices_used)
 
 
 def read_speed_settings(stored: Mapping[str, Any]) -> ComputeSettings:

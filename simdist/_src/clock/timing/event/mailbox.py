@@ -166,8 +166,8 @@ class Mailbox:
                 departure = message.departure if message.op.queued else message.issued
                 yield PendingMessage(message.place.worker, message.op, message.issued, departure)
         for delivered in self._delivered.values():
-            for one in chain.from_iterable(delivered.values()):
-                yield PendingMessage(one.sender, one.message.op, None, None)
+            for delivery in chain.from_iterable(delivered.values()):
+                yield PendingMessage(delivery.sender, delivery.message.op, None, None)
 
     def _expire(self, worker: int, receive: _Receive) -> None:
         receive.expired = True

@@ -52,7 +52,7 @@ class SharedBuckets:
             return None
         stages = (stage for wave in waves for stage in split_wave_stages(wave))
         # Lockstep has no messages between single workers. A pause separates the passes as they do.
-        step = tuple(tuple(SleepOp(0.0) if isinstance(op, SendOp | ReceiveOp) else op for op in one) for one in stages)
+        step = tuple(tuple(SleepOp(0.0) if isinstance(op, SendOp | ReceiveOp) else op for op in ops) for ops in stages)
         if not list_bucket_counts(self._overlap, step):
             return None
         kinds = _describe_messages(step)

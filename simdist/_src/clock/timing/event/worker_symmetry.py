@@ -38,7 +38,7 @@ class WorkerSymmetry:
         self.roles = roles
         self._planner = planner
         alike: dict[Hashable, list[Channel]] = defaultdict(list)
-        for channel in dict.fromkeys(chain.from_iterable(own.values() for own in roles.channels)):
+        for channel in dict.fromkeys(chain.from_iterable(channel.values() for channel in roles.channels)):
             alike[self._describe_channel(channel)].append(channel)
         self._numbers = {channel: number for number, channel in enumerate(chain.from_iterable(alike.values()))}
         devices = [id(compute.get_worker_model(worker)) for worker in range(network.workers)]
@@ -99,7 +99,8 @@ class WorkerSymmetry:
         if not first.axis:  # its only connection is from rank 0 to rank 1
             return ChannelKind(members, np.ones(1, dtype=np.intp), np.zeros(1, dtype=np.uint64))
         tables = [
-            self._planner.tabulate_messages(first.axis, *one, first.number) for one in self.roles.transfers[first]
+            self._planner.tabulate_messages(first.axis, *transfer, first.number)
+            for transfer in self.roles.transfers[first]
         ]
         return ChannelKind.from_tables(members, tables)
 

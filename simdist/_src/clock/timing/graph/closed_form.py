@@ -166,7 +166,9 @@ class ClosedFormEvaluator:
         last = max(ends)
         if durations.disjoint and (max(starts) > first or min(ends) < last):
             if durations not in self._links:
-                self._links[durations] = [np.concatenate([durations.links[n] for n in own]) for own in groups.groups]
+                self._links[durations] = [
+                    np.concatenate([durations.links[n] for n in members]) for members in groups.groups
+                ]
             self._uses += [use for use in zip(starts, ends, self._links[durations], strict=True) if use[1] > use[0]]
         elif max(starts) - first > TIME_RTOL * max(starts):
             return False

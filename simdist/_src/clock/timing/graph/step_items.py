@@ -43,7 +43,7 @@ class StepItem(NamedTuple):
         if (start, stop) == (0, count):
             return self
         if self.op.by_group:
-            parts = [self._replace(op=own).slice_payload(start, stop, count).op for own in self.op.by_group]
+            parts = [self._replace(op=op).slice_payload(start, stop, count).op for op in self.op.by_group]
             return self._replace(op=join_groups(cast("list[CollectiveOp]", parts)))
 
         def between(size: int) -> int:

@@ -58,7 +58,7 @@ def find_symmetry(
     workers = color_workers(seconds, lag)
     layout = planner.mesh, workers.tobytes(), *alike
     known: dict[Hashable, StepSymmetry] = network.order_results.setdefault(StepSymmetry, {})
-    by_sizes = layout, *(item for own in transfers.values() for item in own.items())
+    by_sizes = layout, *(item for counts in transfers.values() for item in counts.items())
     if (symmetry := known.get(by_sizes)) is None:
         kinds = []
         for axis, numbers in alike:
@@ -78,12 +78,19 @@ def find_symmetry(
 def _find_classes(network: Network, workers: Colors, kinds: Sequence[ChannelKind]) -> NetworkSymmetry:
     """Return the classes, which other sizes and latencies share if the same connections are alike."""
     routes = list_channel_routes(network, kinds)
-    key = workers.tobytes(), network.capacity_order, color_delays(routes).tobytes(), *(one.describe() for one in kinds)
+    key = (
+        workers.tobytes(),
+        network.capacity_order,
+        color_delays(routes).tobytes(),
+        *(kind.describe() for kind in kinds),
+    )
     known: dict[Hashable, NetworkSymmetry] = network.path_results.setdefault(NetworkSymmetry, {})
     if key not in known:
         if len(known) >= _MAX_CACHED:
             known.clear()
-        known[key] = NetworkSymmetry(network, workers, kinds, routes, list_memberships([one.members for one in kinds]))
+        known[key] = NetworkSymmetry(
+            network, workers, kinds, routes, list_memberships([kind.members for kind in kinds])
+        )
     return known[key].with_delays(routes)
 
 

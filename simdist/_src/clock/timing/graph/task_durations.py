@@ -48,7 +48,7 @@ class TimedGraph:
     @cached_property
     def kernel_seconds(self) -> Floats:
         """The compute time that the kernels of collectives take; shape [workers], or [1] if it is the same for all."""
-        return np.array([math.fsum(own[list(self.kernels)].tolist()) for own in self.by_worker or [self.seconds]])
+        return np.array([math.fsum(times[list(self.kernels)].tolist()) for times in self.by_worker or [self.seconds]])
 
     def scale_worker_durations(self, worker: int, slowness: float) -> Floats:
         """Return one worker's task durations, scaled by its slowdown factor; shape [tasks]."""

@@ -60,7 +60,9 @@ def _classify_groups(classes: Index) -> GroupClasses:
     for number, row in enumerate(classes.tolist()):
         groups.setdefault(tuple(sorted(set(row))), []).append(number)
     width = max(map(len, groups))
-    members = np.array([own + own[:1] * (width - len(own)) for own in groups], dtype=np.intp)
+    members = np.array([members + members[:1] * (width - len(members)) for members in groups], dtype=np.intp)
     of_workers = np.empty(classes.max() + 1, dtype=np.intp)
     of_workers[members] = np.arange(len(members))[:, None]
-    return GroupClasses(np.array([own[0] for own in groups.values()]), list(groups.values()), members, of_workers)
+    return GroupClasses(
+        np.array([members[0] for members in groups.values()]), list(groups.values()), members, of_workers
+    )

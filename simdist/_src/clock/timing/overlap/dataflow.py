@@ -41,7 +41,7 @@ class _Stretch:
 
     def list_reductions(self, step: StepOps) -> list[int]:
         """Return the waves of the passes' gradient reductions that name their parameters."""
-        return [wave for one in self.passes for wave in one.reductions if _has_scopes(step, wave)]
+        return [wave for traversal in self.passes for wave in traversal.reductions if _has_scopes(step, wave)]
 
     def has_exchange(self, step: StepOps) -> bool:
         """Return whether a message that buckets can divide crosses between replicas."""
@@ -113,7 +113,10 @@ class Dataflow(FSDP):
                 before = builder.add([wave], before, parallel_stream) or before
             return before
         moved = set(reductions)
-        passes = [replace(one, reductions=[n for n in one.reductions if n not in moved]) for one in stretch.passes]
+        passes = [
+            replace(traversal, reductions=[n for n in traversal.reductions if n not in moved])
+            for traversal in stretch.passes
+        ]
         before = self._add_buckets(builder, passes, scoped, before)
         for items in waves:  # diagnostics take no time, so they may wait for the end
             diagnostics = [item for item in items if _is_diagnostic(item.op)]
@@ -170,7 +173,7 @@ class Dataflow(FSDP):
 def count_divided_units(step: StepOps) -> int:
     """Return the number of FSDP units that a step's buckets divide among themselves; zero if it has no buckets."""
     stretches = (part for part in _split_at_barriers(step) if isinstance(part, _Stretch) and part.has_exchange(step))
-    return max((len(_find_backward_passes(step, one.passes)) for one in stretches), default=0)
+    return max((len(_find_backward_passes(step, stretch.passes)) for stretch in stretches), default=0)
 
 
 def _find_backward_passes(step: StepOps, passes: Sequence[RecordedPass]) -> dict[str, int]:

@@ -70,8 +70,8 @@ class PSPS(Rule):
         def draw(sample: int, name: str, shape: tuple[int, ...]) -> Tensor:
             return normal(shape, worker.seed, f"psps/{name}", sample, step).sign()
 
-        step, diagonals = int(inputs[0].state.step), {one.stack: one.state.diagonal for one in inputs}
-        scaled = {one.stack: one.grad.to(one.state.diagonal.dtype) for one in inputs}
+        step, diagonals = int(inputs[0].state.step), {step.stack: step.state.diagonal for step in inputs}
+        scaled = {step.stack: step.grad.to(step.state.diagonal.dtype) for step in inputs}
         if self.preconditioner == "hutchinson":
             running_mean = [] if step else [1 / (1 + i) for i in range(self.initial_samples)]
             for sample, weight in enumerate([*running_mean, 1 - self.beta]):

@@ -100,12 +100,12 @@ class DoG(Rule):
         return {"distance": "shared", "grad_squares": "shared"}
 
     async def prepare_step(self, inputs: Sequence[StepInputs], worker: Worker) -> list[Any]:
-        squares = [(await self._sum_squares(*one, worker)).sum(-2) for one in inputs]
+        squares = [(await self._sum_squares(*step, worker)).sum(-2) for step in inputs]
         mesh = worker.mesh
         total = await mesh.shards.sum(reduce(torch.add, squares), wire="statistics")
         total = await mesh.stages.sum(total, wire="statistics")
         # A parameter without a gradient skips a step and keeps its old statistics. Both only grow.
-        history = zip(*(_flatten_statistics(one.stack, one.state) for one in inputs), strict=True)
+        history = zip(*(_flatten_statistics(step.stack, step.state) for step in inputs), strict=True)
         distance, grad_squares = (reduce(torch.maximum, (x.amax(-1) for x in values)) for values in history)
         statistics = self._advance(distance, grad_squares, total, inputs[0].state)
         prepared = []

@@ -180,7 +180,7 @@ class AsyncServerProgram(ServerProgram):
 
     async def simulate_compute(self, worker: Worker, scales: CostScales | None = None) -> None:
         """Simulate the compute time of one micro-batch's passes, issued as one group of operations."""
-        backward_passes = 1 + sum(one.extra_backward_passes for one in self.job.transforms)
+        backward_passes = 1 + sum(transform.extra_backward_passes for transform in self.job.transforms)
         await together(*iter_segment_simulations(self.job, worker, self.passes, scales, backward_passes))
 
     async def push(self, worker: Worker, state: TrainerState, step: int) -> TrainerState:

@@ -137,7 +137,7 @@ def _attempt_launch(
                         settings = _adopt_workers(settings, message.workers)
                         results = LaunchFolder(recorder, LaunchRecord(settings, recorder.step), settings)
                         recorder.begin(settings.to_yaml(), environment)
-                if reason := next((one for one in _RESTARTS if one in (outcome.error or "")), None):
+                if reason := next((restart for restart in _RESTARTS if restart in (outcome.error or "")), None):
                     roll_back()
                     raise AbandonedLaunchError(reason)
             if outcome.error is None:

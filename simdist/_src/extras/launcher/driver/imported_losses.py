@@ -88,7 +88,7 @@ def extend_launch(
     period = next(
         length
         for length in range(period, steady.last - after + 1, period)
-        if all(own[after + length : steady.last] == own[after : steady.last - length] for own in steps)
+        if all(sent[after + length : steady.last] == sent[after : steady.last - length] for sent in steps)
     )
     start = [index for index in range(after) for _ in range(int(rows[index].get(WARMUP_COLUMN) or 1))]
     skipped = len(start) - after

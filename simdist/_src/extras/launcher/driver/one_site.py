@@ -97,7 +97,9 @@ def _restrict_log(log: EventLog, mesh: MeshShape, site: Sequence[int], factor: i
         for op in wave:
             changes: dict[str, Any] = {}
             if isinstance(op, CollectiveOp):
-                members = ",".join(str(numbers[one]) for one in mesh.list_members(op.axis, rank) if one in numbers)
+                members = ",".join(
+                    str(numbers[member]) for member in mesh.list_members(op.axis, rank) if member in numbers
+                )
                 # The suffix keeps groups apart that now have the same ranks.
                 changes = {"axis": f"workers[{members}]#{groups.setdefault(op.axis, len(groups) + 1)}", "root": 0}
             elif isinstance(op, SendOp):

@@ -123,7 +123,7 @@ class Observation:
 
 def watch_backward(roots: Iterable[Tensor], observations: Sequence[Observation]) -> None:
     """Show each observation, given in the order of the calls, its part of the graph that is about to run."""
-    starts = [one.nodes.start for one in observations]
+    starts = [observation.nodes.start for observation in observations]
     edges: list[tuple[Observation | None, Any, int]] = [(None, x.grad_fn, x.output_nr) for x in roots]
     visited = set()
     while edges:

@@ -128,5 +128,5 @@ def _list_globals(kind: type) -> list[tuple[dict[str, Any], str]]:
     forward = inspect.unwrap(inspect.getattr_static(kind, "forward"))
     if not inspect.isfunction(forward):
         return []
-    names = (one.argval for one in dis.get_instructions(forward) if one.opname == "LOAD_GLOBAL")
+    names = (instruction.argval for instruction in dis.get_instructions(forward) if instruction.opname == "LOAD_GLOBAL")
     return [(forward.__globals__, name) for name in dict.fromkeys(names)]

@@ -33,7 +33,9 @@ def calls_kernels(frame: FrameType, shapes_only: bool) -> bool:
         if code in visited:
             continue
         visited.add(code)
-        imported = (one.argval for one in dis.get_instructions(code) if one.opname == "IMPORT_NAME")
+        imported = (
+            instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "IMPORT_NAME"
+        )
         if any(name.partition(".")[0] in packages for name in imported):
             return True
         for value in _list_references(code, namespace):

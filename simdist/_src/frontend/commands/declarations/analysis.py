@@ -187,7 +187,7 @@ def plan(
                 "`simdist report` to compare them"
             )
         repeated = {"--sites": sites, "--gpus-per-site": gpus_per_site, "--cluster": cluster, "--link": link}
-        pairs = [*repeated.items(), *(("--site", one) for one in site or ()), ("--tokens", tokens)]
+        pairs = [*repeated.items(), *(("--site", site_spec) for site_spec in site or ()), ("--tokens", tokens)]
         again = list_report_options(model, pairs, changes)
         given = parse_set(changes)
         return compare_command(

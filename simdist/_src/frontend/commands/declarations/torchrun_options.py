@@ -57,7 +57,9 @@ class TorchrunCommand(TyperCommand):
 
 def _complete_name(name: str) -> str:
     """Return torchrun's option that ``name`` abbreviates or spells with underscores, or else ``name``."""
-    matches = [one for one in (*_AGENT_OPTIONS, *_AGENT_FLAGS, *_DECLARED) if one.startswith(name.replace("_", "-"))]
+    matches = [
+        option for option in (*_AGENT_OPTIONS, *_AGENT_FLAGS, *_DECLARED) if option.startswith(name.replace("_", "-"))
+    ]
     return matches[0] if len(matches) == 1 else name
 
 

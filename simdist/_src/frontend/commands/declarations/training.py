@@ -236,7 +236,9 @@ def _print_uncrossed_bandwidth(summaries: list[dict[str, Any]]) -> None:
     from simdist._src.runs.scenario.link_rates import describe_uncrossed_bandwidth
 
     # The runs of early releases did not count these bytes.
-    for note in describe_uncrossed_bandwidth(one.get("bottleneck_bytes_per_step", math.inf) for one in summaries):
+    for note in describe_uncrossed_bandwidth(
+        summary.get("bottleneck_bytes_per_step", math.inf) for summary in summaries
+    ):
         print_notice(note)
 
 
@@ -360,7 +362,10 @@ def _add_retimings(
     trusted = to_plain_data(trained, trained.kinds)
     with open_results(out or result["folder"], print_notice) as place:
         [run] = retime_command(place.local_folder, [], retime, None, place.display, trusted=trusted)["runs"]
-    rows = [{"changes": one["changes"], **one["summary"], "bottleneck": one["bottleneck"]} for one in run["networks"]]
+    rows = [
+        {"changes": timing["changes"], **timing["summary"], "bottleneck": timing["bottleneck"]}
+        for timing in run["networks"]
+    ]
     return {**result, "retimed": rows}
 
 

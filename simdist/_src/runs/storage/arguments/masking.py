@@ -67,7 +67,9 @@ def mask_argument_copies(text: str, words: Sequence[str], masked: Sequence[str])
     for argument in hidden:
         text = mask_copies(text, {argument.value, repr(argument.value)[1:-1]})
         text = redact_secrets(text, argument.value)
-    return mask_copies(text, {part for one in hidden for part in _split_value(one) if len(part) >= _MIN_COPY_LENGTH})
+    return mask_copies(
+        text, {part for secret in hidden for part in _split_value(secret) if len(part) >= _MIN_COPY_LENGTH}
+    )
 
 
 def _is_stored_path(value: str, name: str) -> bool:

@@ -44,4 +44,4 @@ def regroup_stacked(current: Groups, saved: Groups) -> Groups:
         stacklevel=1,
     )
     params = {name: x for group in current for name, x in zip(group["param_names"], group["params"], strict=True)}
-    return [{"params": [params[name] for name in own], "param_names": own} for own in names]
+    return [{"params": [params[name] for name in group_names], "param_names": group_names} for group_names in names]

@@ -80,7 +80,7 @@ async def simulate_step(
             return chunk
 
         is_encoded = rule.encodes_factors and replicas.size > 1
-        inner, outer = (StackAxis(one, len(stack.names), count, worker).axis for one in (axis, replicas))
+        inner, outer = (StackAxis(mesh_axis, len(stack.names), count, worker).axis for mesh_axis in (axis, replicas))
         mean = await average_partial_sums(term[:count], 3, [inner], outer, part, encode if is_encoded else None)
         return pad_batch(mean, -3, stack.count)
 

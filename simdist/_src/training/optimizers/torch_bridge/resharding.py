@@ -54,8 +54,8 @@ def reshard_torch_state(
         if new.mesh.shards > 1 and not rule.gather_parameters:
             whole = torch.cat(list(x), 1)
     return [
-        {"steps": steps, "held": {"lead": [], "memories": one, "whole": whole, "on_shards": rule.on_shards}}
-        for one in memories
+        {"steps": steps, "held": {"lead": [], "memories": memory, "whole": whole, "on_shards": rule.on_shards}}
+        for memory in memories
     ]
 
 
@@ -66,7 +66,11 @@ def stack_held(grid: Sequence[Sequence[dict[str, Any]]]) -> dict[str, Any]:
     first = grid[0][0]
     if not first["on_shards"]:
         whole = None if first["whole"] is None else torch.stack([row[0]["whole"] for row in grid]).unsqueeze(1)
-        return {"lead": [len(grid), 1], "memories": [one for row in grid for one in row[0]["memories"]], "whole": whole}
+        return {
+            "lead": [len(grid), 1],
+            "memories": [memory for row in grid for memory in row[0]["memories"]],
+            "whole": whole,
+        }
     lead = [len(grid), len(grid[0])]
     snapshots = [held["memories"][0] for row in grid for held in row]
     snapshot = _zip_snapshots(snapshots, lambda xs: torch.stack(xs).unflatten(0, lead) if xs[0].ndim > 1 else xs[0])
@@ -94,7 +98,7 @@ def _zip_snapshots(snapshots: list[Any], combine: Callable[[list[Tensor]], Tenso
     """Return the first snapshot with each tensor replaced by ``combine`` of the corresponding tensors of all."""
     first = snapshots[0]
     if isinstance(first, dict):
-        return {key: _zip_snapshots([one[key] for one in snapshots], combine) for key in first}
+        return {key: _zip_snapshots([snapshot[key] for snapshot in snapshots], combine) for key in first}
     if isinstance(first, list):
         return [_zip_snapshots(list(items), combine) for items in zip(*snapshots, strict=True)]
     return combine(snapshots) if isinstance(first, Tensor) else first

@@ -144,7 +144,7 @@ def _build_stage(
             backward_flops=sum(segments[other].backward_flops for other in part),
             forward_operators=add_operators(segments[other].forward_operators for other in part),
             backward_operators=add_operators(segments[other].backward_operators for other in part),
-            dtypes=tuple(one for other in part for one in segments[other].dtypes),
+            dtypes=tuple(share for other in part for share in segments[other].dtypes),
         )
         for number, part in zip(kept, covered, strict=True)
     ]

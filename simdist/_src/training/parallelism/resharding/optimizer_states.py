@@ -71,7 +71,7 @@ def reshard_optimizer_states(
             stacks.append([own] * new.mesh.replicas)
         else:
             fields = _reshard_stack(a, first, sources, flatten_fields(initial[index]), new, seed, note)
-            stacks.append([[unflatten_fields(initial[index], one) for one in row] for row in fields])
+            stacks.append([[unflatten_fields(initial[index], saved) for saved in row] for row in fields])
     return [[[stack[r][f] for stack in stacks] for f in range(new.mesh.shards)] for r in range(new.mesh.replicas)]
 
 

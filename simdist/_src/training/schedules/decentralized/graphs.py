@@ -246,7 +246,9 @@ class GraphSequence:
             neighbors = _list_neighbors(self._draw_edges(self._stream(index)), size)
         else:
             neighbors = [graph_neighbors(graph, size, i) for i in range(size)]
-        return Mixing([{j: 1 / (1 + max(len(own), len(neighbors[j]))) for j in own} for own in neighbors], neighbors)
+        return Mixing(
+            [{j: 1 / (1 + max(len(peers), len(neighbors[j]))) for j in peers} for peers in neighbors], neighbors
+        )
 
     def _stream(self, index: int) -> torch.Generator:
         return stream(self.seed, "gossip graph", step=index)
@@ -313,7 +315,7 @@ def _list_neighbors(edges: Iterable[Sequence[int]], replicas: int) -> list[list[
     for i, j in edges:
         neighbors[i].add(j)
         neighbors[j].add(i)
-    return [sorted(own) for own in neighbors]
+    return [sorted(peers) for peers in neighbors]
 
 
 def _draw_regular_edges(degree: int, replicas: int, seed: int) -> list[tuple[int, int]]:

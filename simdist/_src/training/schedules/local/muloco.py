@@ -51,7 +51,9 @@ class MuLoCo(CompressedDiLoCo):
         if not self.outer_decay:
             return 1.0
         # A real job may outlast its schedule.
-        return fmean(job.lr_schedule.at(min(one, job.steps), job.steps, 1.0) for one in range(step - self.every, step))
+        return fmean(
+            job.lr_schedule.at(min(past, job.steps), job.steps, 1.0) for past in range(step - self.every, step)
+        )
 
     def review(self, job: Job) -> list[str]:
         notes = super().review(job)

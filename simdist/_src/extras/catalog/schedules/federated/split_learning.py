@@ -209,10 +209,12 @@ class SplitProgram(FederatedProgram):
     async def _average_copies(self, worker: Worker, state: SplitServerState, clients: list[int]) -> SplitServerState:
         """Apply the copies' mean change to the server's part, and restart them from it with fresh optimizers."""
         layout, weights = self._body.layout, self.pool.normalize_weights(clients)
-        changes = [self._body_outer.change(state.body, layout.unstack(own.params)) for own in state.copies]
+        changes = [self._body_outer.change(state.body, layout.unstack(copy.params)) for copy in state.copies]
         await charge_elementwise(worker, layout, changes[0], "aggregate", len(changes))
         body = await self._body_outer.apply(worker, state.body, compute_weighted_sum(changes, weights))
-        trained = body.trained._replace(buffers=self.aggregate_buffers(clients, [own.buffers for own in state.copies]))
+        trained = body.trained._replace(
+            buffers=self.aggregate_buffers(clients, [copy.buffers for copy in state.copies])
+        )
         copies = [trained._replace(rules=self._body.init_optimizers(worker, trained.params)) for _ in clients]
         return state._replace(body=body._replace(trained=trained), copies=copies)
 
@@ -230,5 +232,5 @@ class SplitProgram(FederatedProgram):
         if isinstance(state, ClientState):
             return super().held(worker, state)
         parts = [super().held(worker, state.clients), self._body_outer.held(worker, state.body)]
-        parts += [self._body.held(worker, own) for own in state.copies]
+        parts += [self._body.held(worker, copy) for copy in state.copies]
         return {key: sum(other.get(key, 0.0) for other in parts) for part in parts for key in part}

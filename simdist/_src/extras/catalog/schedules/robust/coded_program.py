@@ -124,7 +124,7 @@ class CodedProgram(ServerProgram):
         params = self.flatten(self.replica.layout.unstack(state.model.params)) if round <= steps else None
         buffers = {} if params is None else dict(state.model.buffers)
         started = await worker.read_clock()
-        await self._send_assignments(worker, params, [(round, own, buffers) for own in tasks])
+        await self._send_assignments(worker, params, [(round, task, buffers) for task in tasks])
         late, earlier = {index for index, own in enumerate(tasks) if own}, state.history["late"]
         deadline: float | None = None
         while late:
