@@ -1,5 +1,6 @@
 """The sentences of ``simdist plan --compare`` name the right rows, in the right order, for given times."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from simdist._src.extras.planner import ranking
 from simdist._src.extras.planner.candidates import ONE_SITE, Candidate
 from simdist._src.extras.planner.crossover import Crossover
+from simdist._src.extras.planner.families import ORTH_DION
 from simdist._src.extras.planner.memory_fit import MemoryFit
 from simdist._src.extras.planner.ranking import RankedMethod, Ranking
 from simdist._src.extras.planner.site_selection import SitePlan, SubsetPlan, UnhelpfulSites
@@ -150,13 +152,16 @@ def test_a_start_up_that_reverses_the_order_is_stated(tokens, is_reversed):
 def test_the_caveats_explain_only_what_the_table_has():
     rows = build_row("AdamW", 2), build_row("Muon", 3, one_site=None, needed=9)
     assert text.list_caveats(rank(*rows, left_out={"DeMo": "no"})) == [
-        "Each method has its mildest setting within 10% of its fastest.",
+        "Each method is compressed only until its step is within 10% of its shortest.",
         "break-even: it beats AdamW on one site with up to this many times the tokens.",
         "Not ranked, with the least memory found per GPU: Muon 9B",
         "Left out DeMo: no",
         *("Setup.", "note: a remark", "Advice."),
     ]
-    assert "setting for 50% utilization, or else within 10%" in text.list_caveats(rank(*rows, utilization=0.5))[0]
+    assert "reaches 50% utilization, or else until its" in text.list_caveats(rank(*rows, utilization=0.5))[0]
+    setting = ORTH_DION.settings[-1]
+    low_rank = replace(rows[0], candidate=replace(rows[0].candidate, setting=setting))
+    assert text.list_caveats(rank(low_rank))[1].startswith("low-rank tables: the embedding and the head")
     assert text.list_caveats(rank(rows[1]))[0].startswith("Not ranked")
 
 

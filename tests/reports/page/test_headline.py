@@ -221,10 +221,10 @@ def test_a_summary_has_at_most_thirty_lines_and_counts_the_notes_that_it_omits(
 @pytest.mark.parametrize(
     ("width", "expected"),
     [
-        (70, ["  1 to 2 Gbit/s  Muon, MuLoCo or Orth-Dion  tie; costs 18% more"]),
-        (58, ["  1 to 2 Gbit/s  Muon, MuLoCo or Orth-Dion  tie; costs 18%", " " * 44 + "more"]),
-        (47, ["  1 to 2 Gbit/s  Muon, MuLoCo or   tie; costs", " " * 17 + "Orth-Dion         18% more"]),
+        (70, ["  1 to 2 Gbit/s  Muon, MuLoCo or Orth-Dion  tie; about 18% more"]),
+        (58, ["  1 to 2 Gbit/s  Muon, MuLoCo or Orth-Dion  tie; about 18%", " " * 44 + "more"]),
+        (47, ["  1 to 2 Gbit/s  Muon, MuLoCo or   tie; about", " " * 17 + "Orth-Dion         18% more"]),
     ],
 )
 def test_a_long_tie_wraps_within_its_columns(width, expected):
-    assert _format_ranges([("1 to 2 Gbit/s", "Muon, MuLoCo or Orth-Dion", "tie; costs 18% more")], width) == expected
+    assert _format_ranges([("1 to 2 Gbit/s", "Muon, MuLoCo or Orth-Dion", "tie; about 18% more")], width) == expected

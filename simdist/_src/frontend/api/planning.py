@@ -164,7 +164,7 @@ def rank_methods(
 
     Args:
         utilization: the compute utilization for which each method's rank or interval is searched. By default, a method
-            gets its mildest setting that takes at most 10% longer than its fastest.
+            is compressed only until its step is within 10% of its shortest.
         multipliers: the tokens that rows need for AdamW's loss, over AdamW's, by label; or a study or its folder, which
             has measured them. The result's ``real_size`` then compares the times to that loss (docs/studies.md).
         tokens: the baseline's training tokens in that comparison; 100B by default.

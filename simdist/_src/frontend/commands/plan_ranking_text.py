@@ -55,10 +55,12 @@ def list_caveats(ranking: Ranking) -> list[str]:
     """Return the lines below the table: how to read it, what it lacks, and the setup."""
     baseline = ranking.baseline
     scenario = ranking.scenario
-    goal = f"within {NEAR_BEST - 1:.0%} of its fastest"
+    goal = f"its step is within {NEAR_BEST - 1:.0%} of its shortest"
     if ranking.utilization is not None:
-        goal = f"for {ranking.utilization:.0%} utilization, or else {goal}"
-    lines = [f"Each method has its mildest setting {goal}."] if ranking.rivals else []
+        goal = f"it reaches {ranking.utilization:.0%} utilization, or else until {goal}"
+    lines = [f"Each method is compressed only until {goal}."] if ranking.rivals else []
+    if any(row.candidate.setting and row.candidate.setting.knobs.low_rank_tables for row in ranking.shown):
+        lines.append("low-rank tables: the embedding and the head are sent as low-rank factors too.")
     if ranking.methods[0].break_even_token_factor is not None:
         lines.append("break-even: it beats AdamW on one site with up to this many times the tokens.")
     fits = {method.candidate.label: method.fit for method in ranking.methods}

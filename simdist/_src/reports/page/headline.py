@@ -208,7 +208,7 @@ def _explain_shared_target(comparison: Comparison) -> list[str]:
 
 def _qualify_lead(comparison: Comparison, fastest: FastestRange) -> str:
     if fastest.is_tie:
-        return f"tie; costs {format_tie_cost(fastest.regret)}"
+        return f"tie; {format_tie_cost(fastest.regret)}"
     margin = comparison.measure_margin(fastest)
     return f"up to {format_factor(margin.lead)}" if margin else ""
 

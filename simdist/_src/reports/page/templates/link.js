@@ -147,7 +147,7 @@ function stateRanges(race, goal, condition, note) {
     const { choices, lead, regret } = range;
     return [
       make("dt", { style: `background: ${getRangeColor(range)}40` }, describeSpan(range)), make("dd", {}, make("b", {}, listNames(choices.map(nameChoice), "disjunction"))),
-      make("dd", {}, choices.length > 1 ? `tie; costs ${formatTieCost(regret)}` : isFinite(lead) ? `up to ${formatFactor(lead)}` : "")];
+      make("dd", {}, choices.length > 1 ? `tie; ${formatTieCost(regret)}` : isFinite(lead) ? `up to ${formatFactor(lead)}` : "")];
   });
   if (!rows.length) return [make("p", {}, `No method reaches ${goal}.`)];
   const misses = race.choices.filter(({ isMissed }) => isMissed).map(nameChoice);

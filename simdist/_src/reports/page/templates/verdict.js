@@ -27,9 +27,9 @@ const selectChoices = (race, isKept) => ({ ...race, choices: race.choices.filter
 
 function formatTieCost(regret) {
   const excess = Math.expm1(regret);
-  return `at most ${excess < 1 ? `${Math.ceil(100 * excess)}% more` : `${(Math.ceil(10 * excess) / 10 + 1).toLocaleString("en")}× as much`}`;
+  return `within ${excess < 1 ? `${Math.ceil(100 * excess)}%` : `${(Math.ceil(10 * excess) / 10 + 1).toLocaleString("en")}×`} of the best`;
 }
-const describeTieCost = (regret, count) => `${count === 2 ? "either" : "each"} costs ${formatTieCost(regret)}`;
+const describeTieCost = (regret, count) => `${count === 2 ? "either" : "each"} is ${formatTieCost(regret)}`;
 
 // returns the ascending `rates`, and all bandwidths between them that have two significant digits
 function listGrid(rates) {
