@@ -7,8 +7,7 @@ import simdist
 from simdist import Scenario
 from simdist._src.base.errors import Diverged, RunError
 from simdist._src.engines import step_metrics
-from simdist._src.engines.engine import LATE_STEPS
-from simdist._src.engines.lockstep import LockstepBlock
+from simdist._src.engines.lockstep import LATE_STEPS, LockstepBlock
 from simdist._src.runs import engine_choice
 from simdist._src.runs.builders import build_job, build_task
 from simdist._src.runs.engine_choice import choose_engine, recall_engine

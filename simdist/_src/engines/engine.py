@@ -7,9 +7,9 @@ import platform
 import resource
 import sys
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Self
 
@@ -27,7 +27,7 @@ from simdist._src.engines.inline import inline_worker
 from simdist._src.engines.ipc.base import SingleBlockExchange
 from simdist._src.engines.lockstep import (
     BlockResolver,
-    LaunchedStep,
+    LateSteps,
     LockstepBlock,
     PacingCallback,
     Resolver,
@@ -38,8 +38,6 @@ from simdist._src.worker.program.program import Program
 
 #: Callback that returns whether the given step may start.
 StepGate = Callable[[int], bool]
-#: The number of steps that are launched on a GPU before an earlier one's metrics are read, which keeps its queue full.
-LATE_STEPS = 2
 
 
 class BaseEngine(ABC):
@@ -176,19 +174,16 @@ class LocalEngine(Engine):
         self._block.start()
 
     def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:
-        launched: deque[LaunchedStep] = deque()
-        for step in range(first, last + 1):
-            if not may_begin(step):
-                break
+        late = LateSteps()
+        for step in takewhile(may_begin, range(first, last + 1)):
             try:
-                launched.append(self._block.launch(step))
+                launched = self._block.launch(step)
             except BaseException:
                 # The states are those after the last launched step, so a checkpoint needs the rows up to it.
-                yield from map(LaunchedStep.wait, launched)
+                yield from late.drain()
                 raise
-            while launched and (len(launched) > LATE_STEPS or not launched[0].metrics.is_late):
-                yield launched.popleft().wait()
-        yield from map(LaunchedStep.wait, launched)
+            yield from late.add(launched)
+        yield from late.drain()
 
     def save(self) -> Iterator[SerializedBlock]:
         yield SerializedBlock(self._all, self._block.save(self._all))

@@ -7,6 +7,7 @@ which the loop then executes. Every process runs this loop, and they synchronize
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import zip_longest
@@ -274,6 +275,10 @@ class StepOutcome:
     worker_reports: Sequence[Mapping[str, Any]] = field(default=(), compare=False)
 
 
+#: The number of steps that are launched on a GPU before an earlier one's metrics are read.
+LATE_STEPS = 2
+
+
 class LaunchedStep(NamedTuple):
     """A step that a GPU may still be computing. ``metrics`` has the workers' reports and the first's observations."""
 
@@ -287,6 +292,25 @@ class LaunchedStep(NamedTuple):
         reports = [{key: to_python_scalar(value) for key, value in report.items()} for report in tensors]
         mean = dict.fromkeys(reports[0]) | average_metrics(reports)
         return StepOutcome(self.step, self.ops, mean, read_observations(observations), reports)
+
+
+class LateSteps:
+    """The launched steps whose metrics are not read yet, so that a GPU's queue stays full."""
+
+    def __init__(self) -> None:
+        self._launched: deque[LaunchedStep] = deque()
+
+    def add(self, step: LaunchedStep) -> list[StepOutcome]:
+        """Add the latest step, and return the outcomes that are due, in order. On a CPU, that is its own."""
+        self._launched.append(step)
+        due = []
+        while self._launched and (len(self._launched) > LATE_STEPS or not self._launched[0].metrics.is_late):
+            due.append(self._launched.popleft().wait())
+        return due
+
+    def drain(self) -> list[StepOutcome]:
+        """Return the outcomes of all remaining steps."""
+        return [self._launched.popleft().wait() for _ in range(len(self._launched))]
 
 
 class LockstepBlock:

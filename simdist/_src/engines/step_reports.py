@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import cycle, islice
@@ -49,6 +50,14 @@ class StepAssembler:
     def __init__(self, mesh: MeshShape, blocks: Sequence[range]) -> None:
         self._mesh = mesh
         self._steps: dict[range, StepOps] = dict.fromkeys(blocks, ())
+        self._received: list[deque[StepReport]] = [deque() for _ in blocks]
+
+    def receive(self, reports: Sequence[Sequence[StepReport]]) -> list[StepOutcome]:
+        """Take each process's next reports, and return the outcomes of the steps that all have now reported."""
+        for queue, new in zip(self._received, reports, strict=True):
+            queue.extend(new)
+        complete = min(map(len, self._received))
+        return [self.assemble([queue.popleft() for queue in self._received]) for _ in range(complete)]
 
     def assemble(self, reports: Sequence[StepReport]) -> StepOutcome:
         """Return the outcome of the next step, given each process's report."""

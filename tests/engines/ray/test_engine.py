@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -21,9 +22,11 @@ from simdist._src.base.errors import InputError, ProgramError, RunError, Workers
 from simdist._src.base.machine.tempdirs import locked_tempdir
 from simdist._src.engines.codec_selection import WireCodecs
 from simdist._src.engines.engine import LocalEngine
+from simdist._src.engines.lockstep import LATE_STEPS
 from simdist._src.engines.ray import embedded as ray_embedded
 from simdist._src.engines.ray.cluster import normalize_address
-from simdist._src.engines.ray.engine import BlockActor, RayEngine, StackingMode
+from simdist._src.engines.ray.engine import STEPS_AHEAD, BlockActor, RayEngine, StackingMode
+from simdist._src.engines.step_reports import StepAssembler
 from simdist._src.engines.worker_partition import split_into_blocks
 from simdist._src.runs.builders import build_engine, build_job, build_program, build_task
 from simdist._src.runs.runner import run
@@ -345,8 +348,38 @@ def test_actor_skips_steps_queued_after_a_failure(error: type[Exception]) -> Non
     actor.step(1)
     with suppress(ZeroDivisionError):  # simdist's own errors are returned instead
         actor.step(2)
-    assert actor.step(3) is None
+    assert actor.step(3) == []
     assert train.await_count == 2
+
+
+@pytest.mark.parametrize("late", [(False, False), (True, True), (True, False)])
+def test_steps_that_actors_report_late_arrive_in_order(late):
+    def create_actor(is_late):
+        actor = BlockActor(0, [range(1)], MeshShape(1, 1), 1, StackingMode())
+        actor.start(lambda: Asked(AsyncMock(return_value=None)), lambda: wired("fp32"), 0, None, [], b"")
+        launch = actor.block.launch
+
+        def launch_late(step):
+            launched = launch(step)
+            launched.metrics.is_late = is_late
+            return launched
+
+        actor.block.launch = launch_late
+        return actor
+
+    def call(method, *arguments):
+        calls.append(method)
+        return [getattr(actor, method)(*arguments) for actor in actors]
+
+    actors, calls = [*map(create_actor, late)], []
+    driver = SimpleNamespace(
+        _group=SimpleNamespace(submit=call, call=call, wait_for=list),
+        _assembler=StepAssembler(MeshShape(2, 1), [range(1), range(1, 2)]),
+    )
+    arrivals = [(outcome.step, len(calls)) for outcome in RayEngine.steps(driver, 1, 9, lambda step: step < 8)]
+    assert [step for step, _ in arrivals] == [*range(1, 8)]
+    assert arrivals[0] == (1, 1 + STEPS_AHEAD + LATE_STEPS * any(late))
+    assert calls == ["step"] * 7 + ["finish_steps"] * any(late)
 
 
 class Parting(Program):

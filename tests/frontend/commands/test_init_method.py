@@ -50,7 +50,7 @@ def test_failed_test_stops_the_comparison(call, warm_python):
 def test_manual_shows_the_compression_template():
     block, variant = [block for block in blocks_of("docs/write_a_method.md") if block.language == "python"]
     assert block.text.strip() == (TEMPLATES / "compression.txt").read_text("utf-8").strip()
-    assert variant.text in (TEMPLATES.parents[2] / "scenarios" / "custom_shrinking_rank.py").read_text("utf-8")
+    assert variant.text in (TEMPLATES.parents[4] / "scenarios" / "custom_shrinking_rank.py").read_text("utf-8")
 
 
 @pytest.mark.parametrize("words", [["--method", "optimiser"], ["ddp", "--method", "codec"], ["codec"]])

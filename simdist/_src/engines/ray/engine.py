@@ -12,6 +12,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Literal
 
@@ -33,7 +34,7 @@ from simdist._src.engines.ipc.rendezvous import SECRET_BYTES, PeerEndpoint, conn
 from simdist._src.engines.ipc.shared_gpu_transport import SharedGpu, SharedGpuExchange
 from simdist._src.engines.ipc.socket_transport import SocketExchange
 from simdist._src.engines.ipc.torch_transport import Backend, TorchExchange
-from simdist._src.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
+from simdist._src.engines.lockstep import BlockResolver, LateSteps, LockstepBlock, PacingCallback, Resolver, StepOutcome
 from simdist._src.engines.ray.actors import ActorGroup, check_capacities, return_failures
 from simdist._src.engines.ray.checkpoint_transfer import CheckpointActor, restore_states, write_states
 from simdist._src.engines.step_reports import StepAssembler, StepReport, StepReporter
@@ -86,6 +87,7 @@ class BlockActor(CheckpointActor):
         self.broken = False
         self._parts: Iterator[list[dict[str, Tensor]]] | None = None
         self._reporter = StepReporter(is_first=me == 0)
+        self._late = LateSteps()
         set_threads(threads)
 
     @return_failures
@@ -130,15 +132,20 @@ class BlockActor(CheckpointActor):
         return SocketExchange(self.blocks, self.me, connect_peers(self.listening, endpoints, self.me, secret))
 
     @return_failures
-    def step(self, step: int) -> StepReport | None:
-        """Run one training step."""
+    def step(self, step: int) -> list[StepReport]:
+        """Launch one training step, and return the reports that are due. On a GPU, these are of earlier steps."""
         if self.broken:
             # This step was queued before an earlier one failed; running it would desynchronize the peers.
-            return None
+            return []
         self.broken = True
-        outcome = self.block.step(step)
+        outcomes = self._late.add(self.block.launch(step))
         self.broken = False
-        return self._reporter.report(outcome)
+        return [*map(self._reporter.report, outcomes)]
+
+    @return_failures
+    def finish_steps(self) -> list[StepReport]:
+        """Return the reports of all steps that :meth:`step` has not reported yet."""
+        return [*map(self._reporter.report, self._late.drain())]
 
     @return_failures
     def save(self) -> bytes:
@@ -280,14 +287,23 @@ class RayEngine(ActorEngine, Engine):
 
     def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:
         ahead: list[list[Any]] = []
-        for step in range(first, last + 1):
-            if not may_begin(step):
-                break
+        unreported = 0
+
+        def receive(reports: Sequence[Sequence[StepReport]]) -> list[StepOutcome]:
+            nonlocal unreported
+            outcomes = self._assembler.receive(reports)
+            unreported -= len(outcomes)
+            return outcomes
+
+        for step in takewhile(may_begin, range(first, last + 1)):
             ahead.append(self._group.submit("step", step))
+            unreported += 1
             if len(ahead) > STEPS_AHEAD:
-                yield self._assembler.assemble(self._group.wait_for(ahead.pop(0)))
-        while ahead:
-            yield self._assembler.assemble(self._group.wait_for(ahead.pop(0)))
+                yield from receive(self._group.wait_for(ahead.pop(0)))
+        for submitted in ahead:
+            yield from receive(self._group.wait_for(submitted))
+        if unreported:
+            yield from receive(self._group.call("finish_steps"))
 
     def save(self) -> Iterator[SerializedBlock]:
         # Fetch one block at a time to bound the driver's memory.
