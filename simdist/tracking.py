@@ -1,5 +1,5 @@
 """The base class of experiment trackers."""
 
-from simdist._src.runs.tracking import Tracker
+from simdist._src.runs.tracking import MLflow, TensorBoard, Tracker, Trackio, WandB
 
-__all__ = ["Tracker"]
+__all__ = ["MLflow", "TensorBoard", "Tracker", "Trackio", "WandB"]

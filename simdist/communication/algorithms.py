@@ -1,5 +1,47 @@
 """Collective algorithms, as rounds of messages."""
 
-from simdist._src.clock.communication.algorithms import Moves, Phase, Plan, Ring
+from simdist._src.clock.communication.algorithms import (
+    Auto,
+    BidirectionalRing,
+    BinomialTree,
+    Bruck,
+    Collectives,
+    Direct,
+    DoubleBinaryTree,
+    Gloo,
+    HalvingDoubling,
+    Moves,
+    Mpi,
+    Nccl,
+    Pairwise,
+    ParameterServer,
+    Phase,
+    Plan,
+    RecursiveDoubling,
+    Ring,
+    ScatterAllGather,
+    TwoLevel,
+)
 
-__all__ = ["Moves", "Phase", "Plan", "Ring"]
+__all__ = [
+    "Auto",
+    "BidirectionalRing",
+    "BinomialTree",
+    "Bruck",
+    "Collectives",
+    "Direct",
+    "DoubleBinaryTree",
+    "Gloo",
+    "HalvingDoubling",
+    "Moves",
+    "Mpi",
+    "Nccl",
+    "Pairwise",
+    "ParameterServer",
+    "Phase",
+    "Plan",
+    "RecursiveDoubling",
+    "Ring",
+    "ScatterAllGather",
+    "TwoLevel",
+]

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from simdist._src.base.settings.registry import export_lazily
-from simdist._src.models import BUILT_IN, ParamSpec, Task, Unit, Workload
+from simdist._src.models import BUILT_IN, ParamSpec, Partition, Role, Task, Unit, Workload
 
 if TYPE_CHECKING:
     from simdist._src.models.byte_gpt import ByteGPT as ByteGPT
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from simdist._src.models.transformers import Transformers as Transformers
     from simdist._src.models.user_module import ModuleWorkload as ModuleWorkload
 
-__all__ = ["ParamSpec", "Task", "Unit", "Workload"]
+__all__ = ["ParamSpec", "Partition", "Role", "Task", "Unit", "Workload"]
 
 _OTHER_EXPORTS = ("simdist._src.models.lora:LoRA",)
 

@@ -28,7 +28,7 @@ from tests.runs.resumed_runs import call
 __all__ = ["call"]  # a fixture
 
 SMALL = {"steps": 2, "workload": "teacher", "mesh": {"replicas": 2}, "optimizer": {"name": "sgd", "lr": 0.1}}
-SOURCE = """import torch
+SOURCE = """import torch; from simdist._src.worker.codecs.integers import Int8
 from simdist import Scenario, aggregation, codecs, network, optimizers, schedules, workloads
 class Broken({base}):
     {signature}(self, *args, **kwargs):
@@ -68,7 +68,7 @@ def edit_idea(old, new):
         (OPTIMIZER, "tune --over optimizer.lr=0.1,0.2"),
         (("optimizers.SGD", "def init", "'optimizer': Broken(lr=0.1)"), "run"),
         (("torch.optim.SGD", "def step", "'optimizer': Broken"), "run"),
-        (("type(codecs.codec_named('int8'))", "def decode", "'wire': {'grads': Broken()}"), "run"),
+        (("Int8", "def decode", "'wire': {'grads': Broken()}"), "run"),
         (("schedules.DiLoCo", "def program", "'schedule': Broken()"), "run"),
         (("network.Star", "def graph", "'network': Broken()"), "run"),
         (("workloads.Teacher", "def build", "'workload': Broken()"), "check"),
