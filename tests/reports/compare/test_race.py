@@ -45,7 +45,7 @@ def test_a_lead_that_never_exceeds_the_uncertainty_is_a_tie_with_an_open_crossov
     won, tied = race.ranges
     assert (won.labels, won.high, tied.labels, tied.low) == (("local",), 21e7, ("local", "dense"), 21e7)
     assert tied.regret == pytest.approx(math.log((1 + 3 / 21) / 1.03) + 0.1)
-    assert tied.tie_cost == "either is within 23% of the best"
+    assert tied.tie_cost == "either is at most 23% slower than the best"
     assert [one.text for one in race.crossovers] == ["1 Gbit/s (0.21 or more)"]
 
 

@@ -125,7 +125,7 @@ def test_a_changed_method_on_one_site_does_not_hide_another():
     [
         (1e8, "B on one site alone is fastest for model{}: 100s, against 9.17 minutes for B."),
         (1e10, "B is fastest for model{}: 55s, against 100s for B on one site alone."),
-        (1e9, "B and B on one site alone tie for model{}: 100s, against 16.7 minutes for A; either is within 1%"),
+        (1e9, "B and B on one site alone tie for model{}: 100s, against 16.7 minutes for A; either is at most 1%"),
     ],
 )
 def test_the_conclusion_begins_with_the_fastest_on_the_own_link(bandwidth, expected):
@@ -145,7 +145,7 @@ def test_an_upper_bound_gives_the_most_time():
 def test_a_tie_is_not_called_a_win():
     comparison = build({"A": (1, 0), "B": (1, 0)}, {"A": BASELINE, "B": TokenMultiplier(1.0)})
     [fastest] = comparison.ranges
-    assert comparison.describe_range(fastest) == ("A and B", "tie; either is within 1% of the best.")
+    assert comparison.describe_range(fastest) == ("A and B", "tie; either is at most 1% slower than the best.")
 
 
 @pytest.mark.parametrize(("by_seed", "leaders"), [([0.79, 0.8, 0.81], ("B",)), ([0.6, 0.8, 1.067], ("B", "A"))])

@@ -70,7 +70,7 @@ def test_who_does_not_get_there_has_no_factor(write_run, tmp_path: Path) -> None
 def test_where_nobody_wins_it_is_told_who_may(four: Comparison) -> None:
     [told] = {row[-1] for row in winners_table(four).texts if "at 10 Mbit/s" in row[0]}
     assert re.fullmatch(
-        r"no, a tie with (one|twin) \(either is within \d+% of the best\); ahead of fp32 and bf16", told
+        r"no, a tie with (one|twin) \(either is at most \d+% slower than the best\); ahead of fp32 and bf16", told
     )
     figure = FIGURE_BUILDERS["time_vs_bandwidth"](four).figure
     assert figure is not None

@@ -224,14 +224,14 @@ def format_tie_cost(regret: float) -> str:
     """Format what a choice among tied ones can cost, given the ``regret`` of their logarithms.
 
     >>> format_tie_cost(0.1), format_tie_cost(1.0)
-    ('within 11% of the best', 'within 2.8× of the best')
+    ('at most 11% slower', 'at most 2.8× slower')
     """
     excess = float(np.expm1(regret))
     if excess < 1:
-        return f"within {math.ceil(100 * excess)}% of the best"
-    return f"within {np.ceil(10 * excess) / 10 + 1:,g}× of the best"
+        return f"at most {math.ceil(100 * excess)}% slower"
+    return f"at most {np.ceil(10 * excess) / 10 + 1:,g}× slower"
 
 
 def describe_tie_cost(regret: float, choices: int) -> str:
     """Return :func:`format_tie_cost` as a clause about a number of choices."""
-    return f"{'either' if choices == 2 else 'each'} is {format_tie_cost(regret)}"
+    return f"{'either' if choices == 2 else 'each'} is {format_tie_cost(regret)} than the best"

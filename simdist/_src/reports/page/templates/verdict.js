@@ -27,9 +27,9 @@ const selectChoices = (race, isKept) => ({ ...race, choices: race.choices.filter
 
 function formatTieCost(regret) {
   const excess = Math.expm1(regret);
-  return `within ${excess < 1 ? `${Math.ceil(100 * excess)}%` : `${(Math.ceil(10 * excess) / 10 + 1).toLocaleString("en")}×`} of the best`;
+  return `at most ${excess < 1 ? `${Math.ceil(100 * excess)}%` : `${(Math.ceil(10 * excess) / 10 + 1).toLocaleString("en")}×`} slower`;
 }
-const describeTieCost = (regret, count) => `${count === 2 ? "either" : "each"} is ${formatTieCost(regret)}`;
+const describeTieCost = (regret, count) => `${count === 2 ? "either" : "each"} is ${formatTieCost(regret)} than the best`;
 
 // returns the ascending `rates`, and all bandwidths between them that have two significant digits
 function listGrid(rates) {
