@@ -41,12 +41,13 @@ def cluster_of(*cpus: int) -> Iterator[Any]:
         disable_api_server(),
         skip_monitoring(),
         mock.patch.object(Node, "start_monitor", start_monitor),
+        # An exit handler would keep the nodes' clients alive. A fork drops the handlers, and so destroys those clients
+        # without their threads, which crashes or hangs it. Ray's reaper still ends the nodes with this process.
+        mock.patch.object(Node, "_register_shutdown_hooks", lambda node: None),
     ):
         for name, value in SETTINGS.items():
             patch.setenv(name, value)
-        # An exit handler would keep the nodes' clients alive. A fork drops the handlers, and so destroys those clients
-        # without their threads, which crashes or hangs it.
-        cluster = Cluster(initialize_head=True, head_node_args=head, shutdown_at_exit=False)
+        cluster = Cluster(initialize_head=True, head_node_args=head)
         try:
             for count in cpus:
                 cluster.add_node(num_cpus=count, object_store_memory=STORE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import re
 import secrets
@@ -152,7 +153,7 @@ def test_nodes_import_the_uploaded_simdist(project: Path, address: str) -> None:
     connect(address, 1)
     try:
         found = ray.get(
-            ray.remote(lambda: __import__("simdist._src.runs.storage.atomic").storage.atomic.__file__).remote()
+            ray.remote(lambda: importlib.import_module("simdist._src.runs.storage.atomic").__file__).remote()
         )
         assert "/runtime_resources/py_modules_files/" in found
     finally:
