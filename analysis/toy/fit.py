@@ -78,8 +78,7 @@ def fit_slope(rows: pd.DataFrame) -> float:
 
 
 def scale(slope: float, rows: pd.DataFrame) -> Any:
-    """Return ``slope`` for the toy, and a factor closer to 1 for a proxy that is near the real size."""
-    return FITTED._replace(power=slope).find_power(rows.proxy, rows.parameters)
+    return slope
 
 
 def fit_shrinkage(rows: pd.DataFrame) -> tuple[float, float]:
@@ -91,7 +90,7 @@ def fit_shrinkage(rows: pd.DataFrame) -> tuple[float, float]:
 
 
 def shrink(onset: float, exponent: float, rows: pd.DataFrame) -> Any:
-    return np.minimum(1, (np.maximum(rows.proxy, onset) / rows.parameters) ** exponent)
+    return FITTED._replace(onset=onset, exponent=exponent).find_power(rows.proxy, rows.parameters)
 
 
 #: By name, the function that fits a predictor to some comparisons.

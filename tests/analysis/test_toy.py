@@ -40,9 +40,10 @@ def test_each_published_setting_has_a_study_with_its_baseline_and_a_hundred_roun
 
 def test_reports_use_the_constants_of_the_best_predictor():
     rows = fit.read_comparisons()
-    assert fit.choose_predictor(rows) == "b x"
-    expected = fit.fit_slope(rows), *fit.fit_errors(rows, fit.PREDICTORS["b x"](rows))
-    assert tuple(FITTED) == pytest.approx(expected, abs=0.005)
+    best = fit.choose_predictor(rows)
+    assert best == [*fit.PREDICTORS][-1]
+    expected = *fit.fit_shrinkage(rows), *fit.fit_errors(rows, fit.PREDICTORS[best](rows))
+    assert tuple(FITTED) == pytest.approx(expected, rel=0.02)
 
 
 @pytest.mark.slow

@@ -43,7 +43,7 @@ def cluster_of(*cpus: int) -> Iterator[Any]:
         mock.patch.object(Node, "start_monitor", start_monitor),
         # An exit handler would keep the nodes' clients alive. A fork drops the handlers, and so destroys those clients
         # without their threads, which crashes or hangs it. Ray's reaper still ends the nodes with this process.
-        mock.patch.object(Node, "_register_shutdown_hooks", lambda node: None),
+        mock.patch.object(Node, "_register_shutdown_hooks"),
     ):
         for name, value in SETTINGS.items():
             patch.setenv(name, value)

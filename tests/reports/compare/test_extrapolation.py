@@ -18,7 +18,7 @@ PLAIN = MethodKind(("adamw",), ("every_step",))
 
 @pytest.fixture(autouse=True)
 def constants(monkeypatch):
-    monkeypatch.setattr(extrapolation, "FITTED", Extrapolation(0.5, 0.03, 0.04, 0.1))
+    monkeypatch.setattr(extrapolation, "FITTED", Extrapolation(10**6, 0.25, 0.03, 0.04, 0.1))
 
 
 def measure(*seeds, parameters=1000, **fields):
@@ -38,9 +38,9 @@ def find_half_width(method, smaller=None):
 
 @pytest.mark.parametrize(
     ("measured", "real", "expected"),
-    [(1000, REAL, 2), (1000, 400_000, 2), (1000, 20_000, 4**0.5**0.5), (REAL, 1000, 4), (None, REAL, 4)],
+    [(1000, REAL, 2), (1000, 400_000, 4), (REAL / 4, 4 * REAL, 2), (REAL, 1000, 4), (None, REAL, 4)],
 )
-def test_a_multiplier_gets_the_whole_power_from_400_times_its_size(measured, real, expected):
+def test_a_multiplier_shrinks_beyond_the_onset_and_its_own_size(measured, real, expected):
     assert extrapolate(measure(4.0, parameters=measured), real).value == pytest.approx(expected)
 
 

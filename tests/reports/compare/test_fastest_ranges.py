@@ -83,7 +83,7 @@ def test_two_bandwidths_without_a_recording_widen_the_interval(write_run, tmp_pa
     ("rates", "ending"),
     [
         ([0.02, 0.03], "AdamW or Muon tie; at most 1% slower"),
-        ([0.032, 0.021], "× as much"),
+        ([0.032, 0.021], "× slower"),
         ([0.04, 0.06], "Muon up to 2×"),
     ],
 )

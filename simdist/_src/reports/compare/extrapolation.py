@@ -21,8 +21,6 @@ from simdist._src.reports.compare.verdict import Uncertainty
 #: The coverage of every interval at real size. The published runs are too few to check a higher one.
 COVERAGE = 0.8
 QUANTILE = NormalDist().inv_cdf((1 + COVERAGE) / 2)
-#: Every published model of the fit has at least this many times the toy's parameters.
-FULL_RATIO = 400
 
 
 class Extrapolation(NamedTuple):
@@ -31,20 +29,22 @@ class Extrapolation(NamedTuple):
     The errors are standard deviations for a model that is e times as large. Their variances add up along the way.
 
     Attributes:
-        power: the factor on the logarithm, for a model that is at least :data:`FULL_RATIO` times as large.
+        onset: the number of parameters up to which the logarithm stays the same.
+        exponent: beyond that, the logarithm is proportional to the parameters to the power of minus this.
         optimizer_error: applies if the optimizers differ.
         exchange_error: applies if the schedules or compressors differ, or their settings.
         relative_error: a fraction of the measured logarithm.
     """
 
-    power: float
+    onset: float
+    exponent: float
     optimizer_error: float
     exchange_error: float
     relative_error: float
 
     def find_power(self, measured: Any, real: Any) -> Any:
         """Return the power to which a multiplier is raised between two numbers of parameters."""
-        return self.power ** np.clip(np.log(real / measured) / math.log(FULL_RATIO), 0, 1)
+        return np.minimum(1, (np.maximum(measured, self.onset) / real) ** self.exponent)
 
     def find_variance(self, optimizers_differ: Any, exchanges_differ: Any, difference: Any) -> Any:
         """Return the variance of a measured ``difference`` of logarithms for a model that is e times as large."""
@@ -55,7 +55,7 @@ class Extrapolation(NamedTuple):
         )
 
 
-FITTED = Extrapolation(power=0.54, optimizer_error=0.077, exchange_error=0.044, relative_error=0.25)
+FITTED = Extrapolation(onset=2e7, exponent=0.2, optimizer_error=0.071, exchange_error=0.054, relative_error=0.274)
 
 
 def find_power(multiplier: TokenMultiplier, parameters: int | None) -> float:
