@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+import numpy as np
 from matplotlib.figure import Figure
 
 from simdist._src.extras.studies.comparison import build_comparison
@@ -22,7 +23,7 @@ LOW_RANK = "Orth-Dion d/4"
 REFERENCE = "Muon"
 COLORS = {"AdamW": "#999999", REFERENCE: "#D55E00", LOW_RANK: "#009E73", "MuLoCo": "#0072B2"}
 #: The names of the curves stand left of them, in a margin of this factor in bandwidth.
-_MARGIN = 5.5
+_MARGIN = 8
 
 
 @with_style
@@ -38,8 +39,7 @@ def draw(comparison: Comparison) -> Figure:
     slowest = rates[0]
 
     def name_curve(text: str, seconds: float, color: str) -> None:
-        position = {"xytext": (-5, 0), "textcoords": "offset points", "ha": "right", "va": "center"}
-        axes.annotate(text, (slowest, seconds), color=color, fontweight="bold", **position)  # type: ignore[arg-type]
+        axes.text(slowest / 1.08, seconds, text, color=color, fontweight="bold", ha="right", va="center")
 
     for label, color in COLORS.items():
         seconds = interpolate_seconds(race.curves[label], rates)
@@ -51,7 +51,11 @@ def draw(comparison: Comparison) -> Figure:
 
     axes.axvspan(slowest, crossover.rate, color=COLORS[LOW_RANK], alpha=0.12, linewidth=0)
     axes.plot(crossover.rate, interpolate_seconds(race.curves[REFERENCE], [crossover.rate]), "o", color="black")
-    axes.set_title(f"Orth-Dion beats Muon below {crossover.text}\nMuLoCo beats both there", fontweight="bold")
+    shaded = rates[rates <= crossover.rate]
+    times = {label: interpolate_seconds(race.curves[label], shaded) for label in COLORS} | {"one site alone": alone}
+    faster = [label for label, seconds in times.items() if np.all(seconds < times[LOW_RANK])]
+    title = f"Orth-Dion beats Muon below {crossover.text}\nFaster than both there: {' and '.join(faster) or 'none'}"
+    axes.set_title(title, fontweight="bold")
     ticks = [rate for rate in (1e7, 1e8, 1e9, 1e10) if slowest <= rate <= rates[-1]]
     axes.set_xticks(ticks, [rate_label(rate) for rate in ticks])
     axes.set_yticks([0.5, 1, 2, 5, 10, 20], ["0.5", "1", "2", "5", "10", "20"])

@@ -111,7 +111,8 @@ def test_short_commands_import_no_heavy_library(folder: Path) -> None:
     assert "networkx" in every, "this looks at the right process"
     methods = [pair for registry in (optimizers, schedules, compressions) for pair in registry.items()]
     imported = {name for name, method in methods if method.__module__ in every}
-    assert imported == {"adamw", "sgd", "lion", "every_step", "median", "trimmed_mean", "mean_around_median"}
+    aggregators = {"median", "trimmed_mean", "mean_around_median", "powersgd", "touched_rows"}
+    assert imported == {"adamw", "sgd", "lion", "every_step", *aggregators}
     assert {name for name, workload in workloads.items() if workload.__module__ in every} == {"teacher"}
     assert {name for name, codec in codecs.items() if codec.__module__ in every} == {"fp32", "bf16", "fp16", "fp64"}
     every = loaded(retime, ("report", run), ("compare", run, run), ("list",), ("list", "muon"))
@@ -122,13 +123,23 @@ def test_short_commands_import_no_heavy_library(folder: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "registry", [optimizers, schedules, compressions, codecs, topologies, workloads], ids=lambda registry: registry.kind
+    ("registry", "public", "packages"),
+    [
+        (optimizers, "optimizers", ["training.optimizers", "extras.catalog.optimizers"]),
+        (schedules, "schedules", ["training.schedules", "extras.catalog.schedules"]),
+        (compressions, "aggregation", ["training.aggregation", "extras.catalog.aggregation"]),
+        (codecs, "codecs", ["worker.codecs"]),
+        (topologies, "network", ["clock.network"]),
+        (workloads, "workloads", ["models"]),
+    ],
+    ids=["optimizers", "schedules", "compressions", "codecs", "topologies", "workloads"],
 )
-def test_every_method_module_is_listed_in_its_package(registry):
-    name = next(iter(registry._declared.values())).split(".")[1]
-    package = importlib.import_module(f"simdist.{name}")
-    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-        importlib.import_module(module.name)
+def test_every_method_module_is_listed_in_its_package(registry, public, packages):
+    for name in packages:
+        package = importlib.import_module(f"simdist._src.{name}")
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            importlib.import_module(module.name)
+    package = importlib.import_module(f"simdist.{public}")
     paths = {key: get_import_path(method) for key, method in registry._entries.items()}
     assert {key: path for key, path in paths.items() if path.startswith("simdist.")} == registry._declared
     assert all(hasattr(package, exported) for exported in package.__all__)

@@ -99,7 +99,7 @@ def test_a_given_multiplier_is_as_certain_as_the_baseline():
 @pytest.mark.parametrize("direction", [1, -1])
 def test_a_drift_on_a_ladder_widens_the_interval(direction):
     largest = measure(math.exp(0.1), parameters=REAL // 2)
-    power = 0.5
+    power = (1 / 8) ** 0.25
     plain = find_half_width(largest)
     assert find_half_width(largest, measure(math.exp(0.1 / power))) == plain
     drifted = measure(math.exp((0.1 + direction * (0.6 + USUAL_STEP_DIFFERENCE)) / power))

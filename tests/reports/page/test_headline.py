@@ -43,7 +43,7 @@ def seeds(optimizer, rates):
         ([{}, {"optimizer": "muon", "bandwidth": 1e9}], None, "no target loss"),
         ([{}, {"optimizer": "muon", "bandwidth": 1e9}], 2.0, "5× as fast as AdamW"),
         ([{"settings": {"label": "long name " * 20}, "retimed": RATES}], None, "long name"),
-        (seeds("adamw", [0.02, 0.03]) + seeds("muon", [0.032, 0.021]), None, "× as much"),
+        (seeds("adamw", [0.02, 0.03]) + seeds("muon", [0.032, 0.021]), None, "× slower"),
     ],
 )
 def test_any_input_gives_a_few_lines_and_a_narrow_table(write_run, tmp_path, runs, target, expected):
