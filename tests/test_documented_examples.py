@@ -31,13 +31,8 @@ def test_offers_and_internal_imports_are_recognized():
     text = "Subclass it, as [X](../simdist/x.py) does.\n\n[`y.py`](../simdist/y.py) has the formulas."
     assert find_examples("catalogue.md", text) == {"simdist/x.py"}
     assert find_examples("write_a_method.md", text) == {"simdist/x.py", "simdist/y.py"}
-    source = (
-        "import simdist, simdist._src.base.settings.units\nfrom simdist._src.training.optimizers import Rule, stacks"
-    )
-    assert find_undocumented_imports(source) == {
-        ("simdist._src.base.settings.units", ""),
-        ("simdist.optimizers", "stacks"),
-    }
+    source = "import simdist, simdist._src.base\nfrom simdist.optimizers import BUILT_IN, Rule"
+    assert find_undocumented_imports(source) == {("simdist._src.base", ""), ("simdist.optimizers", "BUILT_IN")}
 
 
 def test_offered_examples_use_the_api():

@@ -25,7 +25,8 @@ REQUIRED = "<required>"
 def import_modules():
     names = [module.name for module in pkgutil.walk_packages(simdist.__path__, "simdist.")]
     for name in names:
-        if not {"__main__", "ray", "figures", "tracking", "launch"} & set(name.split(".")):
+        is_pickle_entry = name.startswith("simdist.optim.") and "simdist._src" in names
+        if not (is_pickle_entry or {"__main__", "ray", "figures", "tracking", "launch"} & set(name.split("."))):
             yield importlib.import_module(name)
 
 

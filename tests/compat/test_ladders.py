@@ -47,6 +47,7 @@ def test_ladder_loads_with_the_runs_of_every_rung():
 
 
 @pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_repeat_and_extend_ladder(cli):
     before = snapshot("ladder", "summary.json")

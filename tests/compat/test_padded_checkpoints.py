@@ -98,6 +98,7 @@ def test_state_with_unsent_padding_resumes_to_the_released_results_and_bytes(nam
 
 
 @pytest.mark.slow(quick=1)
+@pytest.mark.cover(12)
 @pytest.mark.parametrize(
     ("name", "release"),
     [

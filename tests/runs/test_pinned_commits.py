@@ -94,7 +94,7 @@ def move_to(monkeypatch):
 
     def move(node):
         for module in ("runs.sweep.shared_starts", "runs.input_consistency"):
-            monkeypatch.setattr(f"simdist.{module}.format_node_name", lambda: node)
+            monkeypatch.setattr(f"simdist._src.{module}.format_node_name", lambda: node)
         monkeypatch.setattr(shared_starts, "get_node_id", lambda: node)
         monkeypatch.setattr(shared_starts, "_built", {})
         monkeypatch.setattr("simdist._src.runs.start_state.is_built_again", lambda scenario: False)

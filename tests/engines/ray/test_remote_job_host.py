@@ -84,6 +84,7 @@ CASES = {
 
 
 @pytest.mark.slow(quick=1)
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(("kind", "settings", "stop"), CASES.values(), ids=CASES)
 def test_the_driver_builds_nothing_and_gets_the_results_of_one_process(kind, settings, stop, monkeypatch):
     scenario = describe(kind, **settings)

@@ -127,6 +127,7 @@ def test_a_stale_node_is_refused(address, model, named):
         simdist.run(describe(model, engine={"name": "ray", "actors": 2}), ray_address=address, progress=False)
 
 
+@pytest.mark.cover(0)
 def test_a_head_without_transformers_runs_on_nodes_that_have_it(address, monkeypatch):
     scenario = override(describe("both"), {"workload.revision": NEW})  # this head cannot say which main is current
     expected = simdist.run(scenario, progress=False)
@@ -178,6 +179,7 @@ def test_the_drivers_library_versions_bind_a_sweep(address, monkeypatch):
         simdist.sweep(Sweep(base=describe("both"), over={"seed": [0]}), ray_address=address, progress=False)
 
 
+@pytest.mark.cover(0)
 def test_a_study_on_the_cluster_builds_and_retimes_nothing_on_the_driver(address, monkeypatch, capsys):
     methods = {"Slow": {}, "Fast": {"optimizer.lr": 0.5, "wire.grads": "bf16"}}
     networks = {"network.bandwidth": ["1Mbit/s", "1Gbit/s"]}

@@ -95,6 +95,7 @@ def test_constant_rates_need_no_budgets(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("changes", [{}, {"target": "baseline"}, {"target": "baseline", "budgets": [0.5, 1]}])
 def test_baseline_reaches_its_target_on_every_seed(changes, tmp_path):
     run_study(make_study(methods={"base": {}, "fast": METHODS["fast"]}, seeds=[0, 1, 2], **changes), tmp_path)

@@ -182,6 +182,7 @@ def test_only_a_pipeline_without_replicas_crosses_the_sites(replicas, stages, ex
 
 
 @pytest.mark.slow
+@pytest.mark.cover(0)
 def test_one_site_has_no_row_for_one_site_alone(study):
     assert not any(one.is_one_site for one in study.at_size(MODEL, SMALL, sites=1, gpus_per_site=2).choices.values())
 

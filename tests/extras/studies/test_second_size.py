@@ -196,6 +196,7 @@ def test_a_cached_result_belongs_to_its_runs_settings_and_inputs(folder, cache):
 
 
 @pytest.mark.slow
+@pytest.mark.cover(0)
 def test_a_repeated_report_needs_no_torch(folder, comparison, tmp_path):
     code = "import sys\nfrom simdist._src.frontend.commands.cli import app\n"
     code += "try:\n app()\nfinally:\n print('torch' in sys.modules)"

@@ -119,6 +119,7 @@ def test_undeclared_pattern_fails_with_what_to_declare(method, pattern):
 
 
 @pytest.mark.slow
+@pytest.mark.cover(0)
 def test_declared_pattern_passes():
     report = run_check("plan", faulty.DeclaredRefreshing(lr=0.1))
     assert (list(report.passed), report.skipped) == (["plan"], {})

@@ -187,6 +187,7 @@ def test_a_stored_run_needs_no_torch(ask, launch_options):
 
 
 @pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(("latency", "limits"), [("0s", ["bandwidth", "compute"]), ("1s", ["latency", "latency"])])
 def test_a_report_states_the_bottleneck_at_both_ends(ask, latency, limits):
     Path("scenario.yaml").write_text(dump_yaml(SCENARIO))

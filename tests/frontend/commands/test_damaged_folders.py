@@ -119,7 +119,7 @@ def test_a_section_that_was_edited_to_a_bare_name_is_read_and_run(call, folder, 
     assert read_run(tmp_path / "again").scenario["schedule"]["name"] == "local_sgd"
 
 
-@pytest.mark.cover(1, ids=["json"])
+@pytest.mark.cover(0)
 @pytest.mark.parametrize(
     "name",
     ["summary.json", "environment.json", "program.json", "scenario.yaml"],

@@ -147,6 +147,7 @@ def test_links_with_their_own_values_set_the_curve(topology, tmp_path, monkeypat
 
 
 @pytest.mark.slow
+@pytest.mark.cover(0)
 def test_a_trace_is_not_mistaken_for_the_nominal_rate(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("trace.csv").write_text("seconds,bandwidth\n0,100Mbit/s\n5,50Mbit/s\n")

@@ -100,6 +100,7 @@ def test_every_function_gives_the_same_times(command):
 
 
 @pytest.mark.slow
+@pytest.mark.cover(0)
 def test_report_on_other_sites_equals_that_of_a_study_on_them(command):
     study = "study study.yaml --set tuning.over.accumulate=[1,2] --set tuning.trials=2 --set tuning.seeds=[9]"
     options = f"{OPTIONS[0][0]} --retime {RETIME}"

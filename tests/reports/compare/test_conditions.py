@@ -79,7 +79,7 @@ def collect_outputs(folder, capsys, monkeypatch, target):
 
 
 @pytest.mark.slow
-@pytest.mark.cover(ids=["^(?!larger micro-batch)"])  # it has the condition of "more replicas"
+@pytest.mark.cover(5, ids=["^(?!larger micro-batch)"])
 @pytest.mark.parametrize(
     "advantage",
     [pytest.param(key, marks=[pytest.mark.slow] * (key not in ("larger model", "one hop"))) for key in ADVANTAGES],

@@ -160,6 +160,7 @@ def test_rungs_that_differ_in_more_than_the_mesh_are_separate_series(write_mesh,
 
 
 @pytest.mark.slow
+@pytest.mark.cover(0)
 def test_each_size_of_a_sweep_agrees_with_a_report_of_its_runs_alone(call, tmp_path, monkeypatch):
     keep_figures(monkeypatch, "*_workers")
     base = simdist.Scenario.from_dict(

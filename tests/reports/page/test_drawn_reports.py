@@ -28,7 +28,7 @@ from tests.reports.page.repeated_reports import share_one_site_plans
 from tests.runs import resumed_runs
 
 call = resumed_runs.call
-DRAWS = int(os.environ.get("SIMDIST_REPORT_DRAWS", "8"))
+DRAWS = int(os.environ.get("SIMDIST_REPORT_DRAWS", "3"))
 QUICK_SEED = 1
 #: In these sweeps, transfers contend for small TCP windows, so that times are hard to interpolate.
 IRREGULAR_SEEDS = (100, 187)

@@ -123,6 +123,7 @@ def test_a_fixed_number_of_buckets_stays(runs, folder, tmp_path, is_link, fixed)
 
 
 @pytest.mark.slow
+@pytest.mark.cover(0)
 def test_a_warm_up_with_other_buckets_is_interpolated_by_itself(tmp_path):
     compression = {"compression.replicas": {"name": "powersgd", "rank": 1, "start": 40}}
     run = plan_run(tmp_path, "AdamW", **SETTINGS, **compression)

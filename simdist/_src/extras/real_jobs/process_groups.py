@@ -62,7 +62,7 @@ class ProcessGroups:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        if not isinstance(self.by_axis, AxisGroups):  # a pickle may hold a plain dict
+        if not isinstance(state["by_axis"], AxisGroups):  # a pickle may hold a plain dict
             self.by_axis = AxisGroups(state["by_axis"])
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ProcessGroups:
