@@ -16,6 +16,7 @@ from statistics import geometric_mean, median
 from typing import Any
 
 from analysis.search.grid import MULTIPLIERS, list_grid
+from analysis.toy.fit import TOY_PARAMETERS
 from simdist._src.extras.planner.cache_entries import caching_recordings
 from simdist._src.extras.planner.contenders import choose_contenders, get_least_multiplier, list_ladder
 from simdist._src.extras.planner.core import plan
@@ -23,12 +24,14 @@ from simdist._src.extras.planner.families import ADAMW, MUON, ORTH_DION
 from simdist._src.extras.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist._src.extras.planner.ranking import rank_methods
 from simdist._src.extras.studies.neighbors import choose_neighbors
+from simdist._src.reports.compare.extrapolation import FITTED
 from simdist._src.reports.compare.planned_studies import LadderStep
 from simdist._src.runs.sites import SiteLayout
 
 PLANS = Path(__file__).with_name("plans.json")
 #: By model, the GPUs at each of the four sites.
 MODELS = {"llama3.2-3b": (8, "h100"), "llama3.2-1b": (4, "a100")}
+PARAMETERS = {"llama3.2-3b": 3.21e9, "llama3.2-1b": 1.24e9}
 LINKS = (
     *("500Mbit/s,25ms", "1Gbit/s,25ms", "2Gbit/s,25ms", "5Gbit/s,25ms", "10Gbit/s,5ms", "100Gbit/s,1ms"),
     *("25Gbit/s,2ms", "50Gbit/s,1ms", "200Gbit/s,1ms"),  # the second series
@@ -120,10 +123,19 @@ def read_multipliers() -> list[dict[str, float]]:
     return [*by_seed.values()]
 
 
+def correct(multipliers: Mapping[str, float], case: str) -> dict[str, float]:
+    """Return the multipliers that a study expects for the model of the case ``MODEL, LINK``."""
+    power = float(FITTED.find_power(TOY_PARAMETERS, PARAMETERS[case.partition(",")[0]]))
+    return {label: value**power for label, value in multipliers.items()}
+
+
 def print_tables(cases: Mapping[str, Any], seeds: Sequence[Mapping[str, float]]) -> None:
     """Print every case, the summary of the losses, and Orth-Dion's place."""
     mean = average(seeds)
-    results = {name: evaluate(case, seeds) for name, case in cases.items()}
+    results = {name: evaluate(case, [correct(seed, name) for seed in seeds]) for name, case in cases.items()}
+    uncorrected = {name: evaluate(case, seeds) for name, case in cases.items()}
+    print("# Results of the check of the search\n")
+    print("`python -m analysis.search.check` prints this file. Days are for AdamW's loss after 100B tokens.\n")
     print("| Case | Seed | Search's choice | Best on the other seeds | Loss | Ranking's first | Trained |")
     print("| --- | ---: | --- | --- | ---: | ---: | ---: |")
     for name, own in results.items():
@@ -131,26 +143,32 @@ def print_tables(cases: Mapping[str, Any], seeds: Sequence[Mapping[str, float]])
             losses = f"{one['loss']:.1%} | {one['first']:.1%}".replace("nan%", "not in the grid")
             print(f"| {name} | {seed} | {one['choice']} | {one['best']} | {losses} | {one['trained']} |")
     print()
-    for key, title in (("loss", "The search"), ("first", "The ranking's first row")):
-        values = [one[key] for own in results.values() for one in own if not math.isnan(one[key])]
+    for series, key, title in (
+        (results, "loss", "The search"),
+        (results, "first", "The ranking's first row"),
+        (uncorrected, "loss", "Without the correction for size, the search"),
+    ):
+        values = [result[key] for by_seed in series.values() for result in by_seed if not math.isnan(result[key])]
         print(
             f"{title} loses {median(values):.1%} in the median and {max(values):.1%} at worst, in {len(values)} cases."
         )
     print("\n| Case | Best of all seeds | Days | Orth-Dion's best | Its time | Contenders outside the grid |")
     print("| --- | --- | ---: | --- | ---: | --- |")
     for name, case in cases.items():
-        times = weigh(case["days"], mean)
+        times = weigh(case["days"], correct(mean, name))
         best = min(times, key=times.__getitem__)
         low_rank = min((one.name for one in ORTH_DION.settings), key=times.__getitem__)
         skipped = "; ".join(label for label in case["ladders"] if label not in times) or "none"
         print(
             f"| {name} | {best} | {times[best]:.3g} | {low_rank} | {times[low_rank] / times[best]:.2f}× | {skipped} |"
         )
-    print("\n| Model on one site | Optimizer | Days at equal tokens | Multiplier | Days |")
-    print("| --- | --- | ---: | ---: | ---: |")
+    print("\n| Model on one site | Optimizer | Days at equal tokens | The toy's multiplier | Corrected | Days |")
+    print("| --- | --- | ---: | ---: | ---: | ---: |")
     for model in MODELS:
+        expected = correct(mean, model)
         for label, days in cases[f"{model}, {LINKS[0]}"]["within_site"].items():
-            print(f"| {model} | {label} | {days:.3g} | {mean[label]:.2f} | {days * mean[label]:.3g} |")
+            multipliers = f"{mean[label]:.2f} | {expected[label]:.2f}"
+            print(f"| {model} | {label} | {days:.3g} | {multipliers} | {days * expected[label]:.3g} |")
 
 
 def main() -> None:

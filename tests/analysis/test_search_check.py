@@ -2,7 +2,7 @@
 
 import pytest
 
-from analysis.search.check import evaluate
+from analysis.search.check import correct, evaluate
 from analysis.search.grid import list_grid
 
 LADDER = ["every 4", "every 8", "every 16", "not in the grid"]
@@ -24,3 +24,8 @@ def test_a_choice_is_compared_with_the_best_of_the_whole_grid_on_the_other_seeds
     first, _, last = evaluate(CASE, seeds)
     assert first == {"choice": "every 16", "best": "Other", "loss": 1.0, "first": pytest.approx(1.0), "trained": 3}
     assert (last["choice"], last["best"], last["loss"]) == ("every 8", "every 16", pytest.approx(0.2))
+
+
+def test_multipliers_are_corrected_for_the_model_of_a_case():
+    expected = {"Muon": 0.5 ** ((20 / 3210) ** 0.2), "missed": float("inf")}
+    assert correct({"Muon": 0.5, "missed": float("inf")}, "llama3.2-3b, 1Gbit/s,25ms") == pytest.approx(expected)
