@@ -101,6 +101,7 @@ def test_the_collectives_of_another_device_are_named(collectives, device, shards
     assert len(review_backend(override(scenario(), changes))) == notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("site_size", "is_crossed"), [(2, False), (1, True)])
 def test_a_bandwidth_that_no_message_crosses_is_named(call, tmp_path, site_size, is_crossed):
     network = {"topology": "sites", "site_size": site_size}

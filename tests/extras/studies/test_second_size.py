@@ -94,6 +94,7 @@ def list_stops(comparison):
     return [*comparison.vary_target(choose_target_stops(comparison))]
 
 
+@pytest.mark.slow
 def test_each_target_has_the_times_of_report_with_a_model(folder, comparison, monkeypatch):
     stops = list_stops(comparison)
     data = build_size_data(stops)

@@ -61,7 +61,7 @@ def list_times(folder):
     return [own, *sorted(retimed, reverse=True)]
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.cover(2, ids=["^--site", "^--cluster"])
 @pytest.mark.parametrize(("options", "keywords"), OPTIONS)
 def test_every_command_gives_the_same_times(command, options, keywords):

@@ -235,6 +235,7 @@ def test_estimates_of_an_event_driven_run_follow_its_retimings(tmp_path, monkeyp
         RunSimulator(estimates=True).load_recording(run)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     ("label", "compute", "is_tested"),
     [

@@ -84,6 +84,7 @@ def test_interpolated_times_match_retimings(runs, comparison):
             assert times.interpolate(TARGET, rate, latency) == pytest.approx(expected, rel=ACCURACY)
 
 
+@pytest.mark.slow
 def test_curves_match_retimings_between_their_bandwidths_at_any_target(runs, comparison):
     curves = next(comparison.vary_target([2.0])).time_curves
     for rate, _ in draw_links(1, 2):

@@ -102,6 +102,7 @@ def sum_flops(step, work="products"):
     return sum(op.flops for op in ops if op.work == work)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     "changes",
     [
