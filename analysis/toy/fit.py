@@ -78,6 +78,7 @@ def fit_slope(rows: pd.DataFrame) -> float:
 
 
 def scale(slope: float, rows: pd.DataFrame) -> Any:
+    """Return the factor of the predictor b x, which is the same for all ``rows``."""
     return slope
 
 

@@ -36,7 +36,7 @@ def run_block(ask: Ask, mesh: MeshShape, codec: str, exchange: Exchange) -> tupl
     workers = [inline_worker(mesh, index, 0) for index in exchange.blocks[exchange.me]]
     block = LockstepBlock(Asked(ask), workers, BlockResolver(mesh, wired(codec), exchange))
     block.start()
-    ops = block.step(1).ops
+    ops = block.launch(1).wait().ops
     return block.states, ops
 
 

@@ -50,7 +50,7 @@ def test_started_reduction_equals_the_ordinary_one(codec, scatter):
         workers = [inline_worker(mesh, i, 0, resolver.memory if shared else None) for i in range(mesh.workers)]
         block = LockstepBlock(Asked(reduce), workers, resolver)
         block.start()
-        return block.step(1).ops, torch.stack(block.states)
+        return block.launch(1).wait().ops, torch.stack(block.states)
 
     (ops, result), (expected_ops, expected) = run(True), run(False)
     assert ops == expected_ops

@@ -81,7 +81,7 @@ def test_nobody_writes_into_what_is_shared(optimizer: str, engine: str) -> None:
     for step in (1, 2):
         before = [x for state in block.states for x in tensors(state)]
         copies = [x.clone() for x in before]
-        block.step(step)
+        block.launch(step).wait()
         assert all(torch.equal(x, copy) for x, copy in zip(before, copies, strict=True)), "states are values"
     block.parameters()
     assert {what for what, *_ in guard.seen} == {"asked", "answered"}
@@ -239,4 +239,4 @@ def test_a_metric_is_the_mean_over_the_workers_that_report_it() -> None:
     block = LockstepBlock(Numbered(), workers, BlockResolver(mesh, WIRING, SingleBlockExchange(3)))
     block.start()
     expected = {"own": 1.0, "same": 0.1, "some": 1.5, "signed": pytest.approx(float("nan"), nan_ok=True)}
-    assert block.step(1).report == expected
+    assert block.launch(1).wait().report == expected

@@ -344,12 +344,8 @@ class LockstepBlock:
                 "a program's start() requested transfers or compute; expected the first request in step 1"
             )
 
-    def step(self, step: int) -> StepOutcome:
-        """Run one training step on this process's workers, and return its metrics and record of operations."""
-        return self.launch(step).wait()
-
     def launch(self, step: int) -> LaunchedStep:
-        """Like :meth:`step`, without waiting for the device."""
+        """Run one training step on this process's workers, without waiting for the device."""
         self.resolver.step = step
         for worker in self.workers:
             worker.observations.clear()

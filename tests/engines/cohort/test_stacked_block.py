@@ -57,7 +57,7 @@ def train(chosen: Scenario, exchange: Exchange) -> tuple[dict[str, Tensor], list
     worker = make_block_cohort_worker(mesh, exchange.blocks[exchange.me], chosen.seed)
     block = LockstepBlock(program, [worker], StackedBlockResolver(mesh, build_wiring(chosen), exchange))
     block.start()
-    outcomes = [block.step(step) for step in range(1, chosen.steps + 1)]
+    outcomes = [block.launch(step).wait() for step in range(1, chosen.steps + 1)]
     return block.parameters(), outcomes
 
 

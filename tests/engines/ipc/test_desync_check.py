@@ -52,7 +52,7 @@ def run(asked: Callable[[int], list[str]], steps: int) -> list[BaseException | N
         made = LockstepBlock(Asking(asked), workers, BlockResolver(mesh, WIRING, Threads(BLOCKS, me, pipes)))
         made.start()
         for step in range(1, steps + 1):
-            made.step(step)
+            made.launch(step).wait()
 
     with ThreadPoolExecutor(2) as pool:
         futures = [pool.submit(block, me) for me in range(2)]

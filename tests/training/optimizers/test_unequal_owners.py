@@ -54,7 +54,7 @@ def train(scenario, stacked, padded=False, block_size=None):
 
     def run(block):
         block.start()
-        outcomes = [block.step(step + 1) for step in range(scenario.steps)]
+        outcomes = [block.launch(step + 1).wait() for step in range(scenario.steps)]
         return block.parameters(), outcomes[-1]
 
     first, *others = map(build_block, range(len(blocks)))

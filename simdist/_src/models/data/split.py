@@ -86,7 +86,9 @@ class TensorBatches:
         self.examples = len(training)
         ready = tuple(tensor.to(dtype) if tensor.is_floating_point() else tensor for tensor in tensors)
         self._training = tuple(tensor[training].to(device) for tensor in ready)
-        self._seed, self._batch, self._device = seed, batch, device
+        self._seed = seed
+        self._batch = batch
+        self._device = device
         self.sampler = IndexSampler(seed, batch, self.examples)
         self.validation = [tuple(tensor[index].to(device) for tensor in ready) for index in validation]
 

@@ -29,6 +29,7 @@ _GENERATOR_TAG = '<meta name="generator" content="simdist report">'
 _PLACEHOLDER = (
     f"<!doctype html>{_GENERATOR_TAG}<p>This report was not finished. <code>simdist report</code> writes all of it."
 )
+#: The figures that ``--figure`` or an earlier release may have written, and that a new report makes stale.
 _USUAL_FIGURES = (*FIGURE_BUILDERS, "shared_time_vs_bandwidth", "computing_vs_bandwidth")
 _TABLE_FILES = (LATEX_FILE, "tables.md", "bandwidths.md", "utilisation.csv", "step_vs_bandwidth.csv")
 
