@@ -69,7 +69,7 @@ test: $(STAMP) ## run the quick test suite (under five minutes on two cores)
 	$(PYTEST) $(DURATIONS)
 
 test-slow: $(STAMP) ## run the tests that are marked slow
-	$(PYTEST) $(DURATIONS) -m slow
+	$(PYTEST) $(DURATIONS) -m "slow and not (gpu or root or bench)"
 
 SINCE ?= HEAD
 
