@@ -31,6 +31,7 @@ class RunCallbacks:
         on_accepted: called once after the first step, when the settings have passed all validation.
         publish: called with the run folder after each checkpoint and at the end, even if the run fails.
         display_name: returns the name to print for the run folder, such as the URL that it is uploaded to.
+        timeline: whether a synchronous run writes ``trace.json``, which a replay of its recording can also give.
     """
 
     on_step: OnStep | None = None
@@ -39,6 +40,7 @@ class RunCallbacks:
     on_accepted: Callable[[], None] = lambda: None
     publish: Callable[[Path], None] = lambda folder: None
     display_name: Callable[[Path], str] = str
+    timeline: bool = True
 
     def __post_init__(self) -> None:
         """Raise InputError if ``track`` names an unusable experiment tracker, or if ``on_step`` is not callable."""

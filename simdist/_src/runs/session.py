@@ -242,7 +242,7 @@ class Session:
         }
         if self.has_stepped:
             self.recorder.record_modified(list_modified(self.scenario.to_dict()))
-        self.recorder.write(self.ledger, summary, self.trace)
+        self.recorder.write(self.ledger, summary, None if self.trace.is_empty else self.trace)
         self.is_complete = status in ("done", "stopped")
         self.tracker_logger.end(rows, summary)
         self.hooks.publish(self.recorder.folder)

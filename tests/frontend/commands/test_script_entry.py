@@ -175,7 +175,7 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python
     page = Path(out.splitlines()[-1].removeprefix("Report: "))
     assert (page.parent / "figures/time_vs_bandwidth.png").is_file()
     assert len(list_folders(page.parent / "Orth-Dion-d-8,seed=1/retimed")) == 10
-    assert not [*page.parent.glob("*/retimed/*/trace.json")]
+    assert not [*page.parent.glob("**/trace.json")]
     report_quickly(monkeypatch)
     assert python((ROOT / "scenarios/bandwidth_vs_convergence.py").read_text(), *options, "--json") == 0
     result = json.loads(capsys.readouterr().out)

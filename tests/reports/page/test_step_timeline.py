@@ -8,15 +8,22 @@ from pathlib import Path
 
 import pytest
 
+import simdist
 from simdist._src.reports.page.step_timeline import (
     MAX_SPANS,
     MAX_WORKERS,
     build_link_graph,
     extract_timeline,
+    summarize_timeline,
     summarize_trace,
 )
 from simdist._src.runs.storage.perfetto import LINK_LOAD_KEY, WAIT_ROW
+from simdist._src.runs.storage.run_reader import find_runs
 from simdist._src.runs.storage.trace_reader import TraceEvent
+
+SCENARIO = simdist.Scenario(
+    steps=3, workload={"name": "teacher"}, mesh={"replicas": 2, "shards": 2}, optimizer={"name": "adamw", "lr": 0.01}
+)
 
 
 def events(workers: int, spans: int, steps: int = 2) -> Iterator[TraceEvent]:
@@ -107,3 +114,22 @@ def test_a_trace_without_links_says_why(tmp_path: Path) -> None:
     assert found["timeline"]
     assert found["network"] is None
     assert "not drawn: too many" in found["missing"]
+
+
+def test_a_run_of_a_sweep_has_no_trace_and_is_replayed_to_the_same_timeline(tmp_path: Path) -> None:
+    simdist.run(SCENARIO, tmp_path / "alone", progress=False)
+    simdist.sweep(SCENARIO, {"seed": [0]}, tmp_path / "sweep", progress=False)
+    (swept,) = find_runs([tmp_path / "sweep"])
+    assert not [*swept.path.rglob("trace.json")]
+    expected = summarize_trace(tmp_path / "alone" / "trace.json")
+    assert expected["timeline"]["spans"]
+    assert summarize_timeline(swept) == expected
+
+
+def test_a_retiming_is_replayed_under_its_own_network(tmp_path: Path) -> None:
+    run = simdist.run(SCENARIO, tmp_path / "run", progress=False)
+    (retimed,) = simdist.retime(run, bandwidth="3Mbit/s", timeline=True)
+    file = retimed.record.timed_path / "trace.json"
+    expected = summarize_trace(file)
+    file.unlink()
+    assert summarize_timeline(retimed.record) == expected != summarize_timeline(run.record)

@@ -44,7 +44,7 @@ from simdist._src.reports.figures.bytes import traffic_name
 from simdist._src.reports.figures.loss import loss_limits, mean_loss_curve
 from simdist._src.reports.figures.style import LineStyle, assign_styles, loss_label
 from simdist._src.reports.page.headline import build_loss_cells
-from simdist._src.reports.page.step_timeline import summarize_trace
+from simdist._src.reports.page.step_timeline import summarize_timeline
 from simdist._src.runs.storage.labels import quote_label, rate_label
 from simdist._src.runs.storage.run_reader import Run, StepColumns
 from simdist._src.runs.storage.schemas import Column
@@ -366,10 +366,6 @@ def _step_breakdown(run: Run, comparison: Comparison) -> dict[str, Any]:
             other = [*("(other)" for _ in LEDGER_KEYS), round(math.fsum(row[-1] for row in rest), 1)]
             rows = [*rows[:MAX_LEDGER_ROWS], other]
     bandwidth = rate_label(run.bandwidth) if run.bandwidth else "the configured link rates"
-    if comparison.alignment:  # no trace is simulated in memory
+    if comparison.alignment:  # the timeline keeps the run's own
         bandwidth += ", with the run's own timing settings"
-    file = run.timed_path / "trace.json"
-    if run.timed_path != run.path and not file.exists():
-        return {"ledger": rows, "bandwidth": bandwidth, "missing": "For a timeline, retime with --timeline."}
-    trace = summarize_trace(file, skip_first=run.launched)
-    return {"ledger": rows, "bandwidth": bandwidth, **trace}
+    return {"ledger": rows, "bandwidth": bandwidth, **summarize_timeline(run)}

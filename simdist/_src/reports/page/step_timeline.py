@@ -1,4 +1,4 @@
-"""A compact summary of ``trace.json`` for the HTML report: one step's timeline and the load on each link."""
+"""A compact summary of a run's trace for the HTML report: one step's timeline and the load on each link."""
 
 from __future__ import annotations
 
@@ -6,14 +6,18 @@ import itertools
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from simdist._src.base.errors import InputError
 from simdist._src.reports.figures.bytes import traffic_name
+from simdist._src.runs.retime.inputs import read_shown_config
+from simdist._src.runs.retime.replay import load_recorded_run
 from simdist._src.runs.storage.perfetto import WAIT_ROW
+from simdist._src.runs.storage.run_reader import Run
 from simdist._src.runs.storage.schemas import damaged_file_error
-from simdist._src.runs.storage.trace_reader import TraceEvent, read_trace
+from simdist._src.runs.storage.trace_reader import TraceEvent, TraceSchema, read_trace
 
 #: maximum numbers of workers and of spans (over all workers) in the timeline
 MAX_WORKERS, MAX_SPANS = 8, 3000
@@ -21,30 +25,45 @@ MAX_WORKERS, MAX_SPANS = 8, 3000
 MAX_TRACE_BYTES = 50_000_000
 
 
-def summarize_trace(path: Path, skip_first: bool = False) -> dict[str, Any]:
-    """Summarize a trace file as JSON data with the keys ``timeline``, ``network`` and ``missing``.
+def summarize_timeline(run: Run) -> dict[str, Any]:
+    """Summarize the timeline of ``run`` as JSON data with the keys ``timeline``, ``network`` and ``missing``.
 
-    ``missing`` explains any part that is unavailable, so an unreadable trace does not fail the report.
-
-    Args:
-        skip_first: see :func:`extract_timeline`.
+    A run without a ``trace.json``, such as one of a sweep, is replayed. ``missing`` explains any part that is
+    unavailable, so an unreadable trace does not fail the report.
     """
+    path = run.timed_path / "trace.json"
+    if path.exists() or not (run.recorded_path / "program.json").exists():
+        return summarize_trace(path, skip_first=run.launched)
+    try:
+        conditions = read_shown_config(replace(run, changes={}, connections=None))  # as a file would have them
+        trace = load_recorded_run(run.recorded_path, conditions).replay(conditions, traced=True).trace
+    except InputError as error:
+        return {"missing": str(error)}
+    assert trace is not None
+    return _summarize(TraceSchema.model_validate(trace.to_dict()), run.launched)
+
+
+def summarize_trace(path: Path, skip_first: bool = False) -> dict[str, Any]:
+    """Return :func:`summarize_timeline` for a trace file. For ``skip_first``, see :func:`extract_timeline`."""
     try:
         if path.is_file() and path.stat().st_size > MAX_TRACE_BYTES:
             return {"missing": "trace.json is too large for a page; open it in Perfetto"}
-        trace = read_trace(path)
-        load, why = trace.otherData.load, trace.otherData.links or "not recorded"
-        if load is None:
-            why = "an earlier version of simdist did not record their load"
-        return {
-            "timeline": extract_timeline(trace.traceEvents, skip_first),
-            "network": build_link_graph(load or {}),
-            "missing": "" if load else f"Links: {why}.",
-        }
+        return _summarize(read_trace(path), skip_first)
     except InputError as error:
         return {"missing": str(error)}
     except KeyError:
         return {"missing": str(damaged_file_error(path, "it is not a simdist trace"))}
+
+
+def _summarize(trace: TraceSchema, skip_first: bool) -> dict[str, Any]:
+    load, why = trace.otherData.load, trace.otherData.links or "not recorded"
+    if load is None:
+        why = "an earlier version of simdist did not record their load"
+    return {
+        "timeline": extract_timeline(trace.traceEvents, skip_first),
+        "network": build_link_graph(load or {}),
+        "missing": "" if load else f"Links: {why}.",
+    }
 
 
 def extract_timeline(events: Sequence[TraceEvent], skip_first: bool = False) -> dict[str, Any] | None:

@@ -141,7 +141,7 @@ class LockstepRecord:
         ops = self.program.add(ops)
         times = self.clock.advance(ops)
         self.session.ledger.add_step(step, ops, collective_times(ops, times))
-        if not self._traffic:  # a trace shows the workers and links of one mesh
+        if self.session.hooks.timeline and not self._traffic:  # a trace shows the workers and links of one mesh
             self._tracer.add(step, ops, times)
         self.step = step
         return {name: getattr(times, name) for name in TIME_COLUMNS}

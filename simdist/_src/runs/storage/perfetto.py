@@ -87,6 +87,11 @@ class PerfettoTrace:
         self._no_links = "not drawn"
 
     @property
+    def is_empty(self) -> bool:
+        """Whether no step and no event has been added."""
+        return not (self._steps or self._spans)
+
+    @property
     def full(self) -> bool:
         """Whether the trace already holds the maximum number of steps."""
         return self._steps >= MAX_TRACE_STEPS
@@ -181,10 +186,14 @@ class PerfettoTrace:
 
     @disable_full_gc(PLAN_THRESHOLD)
     def write(self, path: Path) -> None:
-        """Write the collected timeline to ``path`` as JSON in Chrome's Trace Event Format."""
+        """Write the collected timeline to ``path`` as JSON."""
+        path.write_bytes(to_json(self.to_dict()))  # the json module is slow
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the collected timeline in Chrome's Trace Event Format."""
         counters, links, load = self._counter_events()
         later = f", and up to {MAX_TRACE_STEPS} with non-blocking collectives" if self._steps > MAX_TRACE_STEPS else ""
-        trace = {
+        return {
             "traceEvents": [*self._metadata_events(), *self._duration_events(), *counters],
             "displayTimeUnit": "ms",
             "otherData": {
@@ -196,7 +205,6 @@ class PerfettoTrace:
                 **({"pipeline": self._pipeline} if self._pipeline else {}),
             },
         }
-        path.write_bytes(to_json(trace))  # the json module is slow
 
     # -- events ------------------------------------------------------------------------------------------------------
 

@@ -21,6 +21,8 @@ from simdist._src.runs.storage.schemas import damaged_file_error, read_steps, re
 _TEXT_COLUMNS = [field.name for field in LEDGER_SCHEMA if pa.types.is_string(field.type)]
 #: A steps table with more rows is encoded compactly, which would only slow down writing a short one.
 _LONG_RUN_STEPS = 10_000
+#: Metadata would be half of a short table. Without the Arrow schema, readers also see plain strings, as in a run's own.
+_COMPACT = {"compression": "zstd", "store_schema": False, "write_statistics": False}
 
 
 def to_byte_counts(sizes: NDArray[Any], total: int) -> NDArray[Any]:
@@ -52,8 +54,8 @@ def _write_steps(path: Path, table: Any) -> None:
             name: "DELTA_BINARY_PACKED" if pa.types.is_integer(table[name].type) else "BYTE_STREAM_SPLIT"
             for name in ("step", "train_loss", "val_loss", "simulated_seconds", "sent_bytes_total")
         }
-        options = {"compression": "zstd", "column_encoding": encodings}
-    pq.write_table(table, path, use_dictionary=False, **options)
+        options = {"column_encoding": encodings}
+    pq.write_table(table, path, use_dictionary=False, **options, **_COMPACT)
 
 
 class StepsTable:
@@ -130,12 +132,5 @@ class LedgerTable:
         """Write the table with the given start and end times in seconds, each of shape [rows]."""
         times = {"start_seconds": to_arrow(start, pa.float64()), "end_seconds": to_arrow(end, pa.float64())}
         columns = self._columns | times
-        # Without the Arrow schema, readers see plain strings as in a run's own ledger.
-        pq.write_table(
-            pa.Table.from_arrays([*columns.values()], names=[*columns]),
-            path,
-            store_schema=False,
-            use_dictionary=_TEXT_COLUMNS,
-            write_batch_size=2**16,
-            write_statistics=False,
-        )
+        table = pa.Table.from_arrays([*columns.values()], names=[*columns])
+        pq.write_table(table, path, use_dictionary=_TEXT_COLUMNS, write_batch_size=2**16, **_COMPACT)

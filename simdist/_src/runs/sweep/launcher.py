@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from simdist._src.base.machine.parallel_calls import has_cluster
 from simdist._src.runs.callbacks import RunCallbacks
@@ -79,9 +79,9 @@ def open_launcher(
     ray_address = normalize_address(ray_address)
     at_once = ray_address is not None or (parallel or 1) > 1
     on_ray = scenarios if at_once else [scenario for scenario in scenarios if scenario.engine.name == "ray"]
-    options: dict[str, Any] = {} if at_once else {"hooks": RunCallbacks(publish=publish)}
-    run = partial(runner.run, **options)
-    run_point = partial(run_or_resume_point, run=run, go_on=partial(resume.resume_locked, **options), rule=rule)
+    hooks = RunCallbacks(timeline=False) if at_once else RunCallbacks(publish=publish, timeline=False)
+    run = partial(runner.run, hooks=hooks)
+    run_point = partial(run_or_resume_point, run=run, go_on=partial(resume.resume_locked, hooks=hooks), rule=rule)
     if at_once:
         launch = make_parallel_launcher(run_point, parallel, ray_address)
     else:
