@@ -178,7 +178,7 @@ class Decoder(CorpusWorkload):
             specs += [(f"{name}.weight", (self.experts, *shape), "matrix") for name, shape in mlp.items()]
         return tuple(ParamSpec(prefix + name, shape, role) for name, shape, role in specs)
 
-    def _list_local_specs(self, prefix: str, size: int) -> tuple[ParamSpec, ...]:
+    def list_local_specs(self, prefix: str, size: int) -> tuple[ParamSpec, ...]:
         """Return :meth:`block_specs` with the experts of only one of ``size`` expert-parallel workers."""
         specs = self.block_specs(prefix)
         if size == 1:
@@ -244,7 +244,7 @@ class DecoderTask(BaseDecoderTask):
     ) -> None:
         self.settings, self._seed = settings, seed
         self.expert_split = settings.describe_expert_split(_experts)
-        blocks = [settings._list_local_specs(f"blocks.{i}.", _experts) for i in range(settings.depth)]
+        blocks = [settings.list_local_specs(f"blocks.{i}.", _experts) for i in range(settings.depth)]
         shape = settings.batch, settings.context, settings.width
         super().__init__(settings.root_specs(), blocks, shape, dtype, device)
         if text is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from dataclasses import fields
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -23,6 +24,7 @@ from simdist._src.extras.planner.recording_cache import load_or_record, normaliz
 from simdist._src.extras.planner.steady_period import Observation, SteadyPeriodPlanner
 from simdist._src.extras.planner.step_skipping import StepSkipper
 from simdist._src.extras.planner.steps import StepEstimates, estimate_uniform_steps, translate_meta_errors
+from simdist._src.extras.planner.tensor_collectives import SplitJob
 from simdist._src.extras.planner.tensor_parallel import build_tensor_parallel_task, check_tensor_passes
 from simdist._src.models.decoder import Decoder
 from simdist._src.models.fused_kernel_memory import is_loss_fused
@@ -172,7 +174,8 @@ class SimulatorCache:
 
 def build_planned_job(scenario: Scenario, task: Task, network_built: bool) -> Job:
     """Return the job of a scenario whose model is on the meta device."""
-    return build_job(scenario, configure_task(scenario, task, network_built=network_built), planned=True)
+    job = build_job(scenario, configure_task(scenario, task, network_built=network_built), planned=True)
+    return SplitJob(**{field.name: getattr(job, field.name) for field in fields(job)})
 
 
 def build_meta_task(scenario: Scenario) -> Task:

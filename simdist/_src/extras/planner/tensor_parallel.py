@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from simdist._src.base.errors import InputError
 from simdist._src.base.machine.limits import PLANNED_TENSOR_PASS_LIMIT
 from simdist._src.extras.planner.step_range import spans_servers
+from simdist._src.extras.planner.tensor_parallel_decoder import TensorParallelDecoder
 from simdist._src.models.decoder import Decoder
 from simdist._src.models.equivalent_decoder import LLAMA_LIKE_TYPES, find_attention_window, find_equivalent_decoder
-from simdist._src.models.tensor_parallel_decoder import TensorParallelDecoder
 from simdist._src.models.transformers import Transformers
 from simdist._src.models.workload import Task
 from simdist._src.runs.scenario import Scenario, torch_dtype

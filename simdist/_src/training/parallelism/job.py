@@ -22,9 +22,16 @@ from simdist._src.training.parallelism.dtype_split import PassPart, split_by_dty
 from simdist._src.training.parallelism.grad_reduction import Compressions, Reduction
 from simdist._src.training.parallelism.layout import GradientSync, Layout, Sharding
 from simdist._src.training.parallelism.local_step import GradientRule, GradientTransform
-from simdist._src.training.parallelism.pass_order import issue_parts, sequential_segments
+from simdist._src.training.parallelism.pass_order import (
+    SegmentPass,
+    compute_backward,
+    compute_forward,
+    issue_parts,
+    sequential_segments,
+)
 from simdist._src.training.parallelism.pipeline.stage_task import StageTask
 from simdist._src.training.parallelism.precision import Precision
+from simdist._src.training.parallelism.unit_layout import UnitLayout
 from simdist._src.training.parallelism.whole_stacks import WholeStacks
 from simdist._src.worker.program import MeshShape, Worker
 from simdist._src.worker.program.forward_segment import CostScales
@@ -228,6 +235,20 @@ class Job:
         from simdist._src.training.parallelism.privacy.mechanism import GaussianMechanism
 
         return next((transform for transform in self.transforms if isinstance(transform, GaussianMechanism)), None)
+
+    async def simulate_forward(self, worker: Worker, segment: SegmentPass) -> None:
+        """Simulate the forward computation of ``segment``."""
+        await compute_forward(worker, segment, self.computes_in, self.precision.float8)
+
+    async def simulate_backward(self, worker: Worker, segment: SegmentPass) -> None:
+        """Simulate the backward computation of ``segment``, with its recomputation."""
+        await compute_backward(worker, segment, self.computes_in, self.activation_checkpointing, self.precision.float8)
+
+    async def sum_partial_gradients(self, unit: UnitLayout) -> None:
+        """Sum the gradients that each worker of a split layer has in part. Only a plan's job splits layers."""
+
+    async def sum_scalar(self, purpose: str, name: str) -> None:
+        """Sum a float32, such as a squared norm, over the workers of a split layer."""
 
     def add_transform(self, transform: GradientTransform, *, first: bool = False) -> Job:
         """Return a copy of the job with ``transform`` (e.g. SAM) appended to its gradient transforms, or prepended."""

@@ -14,7 +14,6 @@ from typing import NamedTuple
 import torch
 
 from simdist._src.models.stages import StagePass, Tensors
-from simdist._src.training.parallelism import tensor_parallel
 from simdist._src.training.parallelism.job import Job
 from simdist._src.training.parallelism.layout import Values
 from simdist._src.training.parallelism.local_step import charge_elementwise
@@ -76,7 +75,7 @@ async def update_loss_scale(
     flag = worker.ops.alike(_get_like(state).new_full((1,), scaler.has_overflowed, dtype=torch.float32))
     mesh = worker.labelled(_PURPOSE, "flag", "packed", "fp32").mesh
     flag = await mesh.stages.sum(await mesh.shards.sum(flag))
-    await tensor_parallel.sum_scalar(job, _PURPOSE, "flag")
+    await job.sum_scalar(_PURPOSE, "flag")
     flag = await peers.mesh.measuring().replicas.sum(flag)
     before = _read_scale(job, state)
     if flag.is_meta:

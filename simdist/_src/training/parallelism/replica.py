@@ -23,7 +23,6 @@ from simdist._src.training.optimizers.concurrent_updates import update_together
 from simdist._src.training.optimizers.cost_accounting import apply_timed_update, prepare_updates, select_donation
 from simdist._src.training.optimizers.param_groups import Assignment, restore_unused_params
 from simdist._src.training.optimizers.stack import Stack
-from simdist._src.training.parallelism import tensor_parallel
 from simdist._src.training.parallelism.grad_clipping import clip_gradients
 from simdist._src.training.parallelism.grad_reduction import Reduction
 from simdist._src.training.parallelism.job import Job
@@ -241,7 +240,7 @@ class Replica(ReplicaPasses):
             reduced, norm = await clip_gradients(
                 reduced, self.layout, job.clip_grad_norm, updater, own=own, frozen=state.still
             )
-            await tensor_parallel.sum_scalar(job, "grad_clip", "norms")
+            await job.sum_scalar("grad_clip", "norms")
             if own:
                 reduced, new_memories = await self.reduction.average(reduced, memories, "grad_reduce", worker, step)
                 memories = {**memories, **new_memories}

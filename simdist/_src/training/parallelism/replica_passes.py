@@ -11,7 +11,6 @@ from typing import Any
 import torch
 
 from simdist._src.base.settings import is_built_in
-from simdist._src.training.parallelism import tensor_parallel
 from simdist._src.training.parallelism.buffer_sync import broadcast_modified_params, synchronised
 from simdist._src.training.parallelism.grad_reduction import CompressionStates, PendingReduction
 from simdist._src.training.parallelism.job import Job
@@ -125,7 +124,7 @@ class ReplicaPasses(ReplicaEvaluation):
                     await self.layout.regather(unit, local, sender)
                 else:
                     full |= await self.layout.gather(unit, local, sender)
-            await tensor_parallel.simulate_forward(worker, self.job, segment.scale(scales))
+            await self.job.simulate_forward(worker, segment.scale(scales))
         for unit in self.layout.units:
             if any(piece.name not in full for piece in unit.pieces):
                 # FSDP2 never gathers a unit that is not called, but the module still needs its values.
@@ -184,14 +183,14 @@ class ReplicaPasses(ReplicaEvaluation):
                 source = replace(needed, is_secondary=False) if self._repeats_backward else needed
                 await (stream.gather(source) if stream else self.layout.regather(source, local, sender))
             if segment.runs and computes:
-                await tensor_parallel.simulate_backward(worker, self.job, segment)
+                await self.job.simulate_backward(worker, segment)
             if stream and segment.frees:
                 stream.free(unit)
             if not (segment.completes and packed):
                 continue
             if stream:
                 packed |= self.reduction.pack_unit(unit, await stream.take_gradients(unit), worker)
-            await tensor_parallel.sum_partial_gradients(self.job, unit)
+            await self.job.sum_partial_gradients(unit)
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
             pending = await together(
                 *(self.reduction.over_shards(b, packed.pop(b), memories, on_wire, step) for b in unit.buffers)
@@ -329,7 +328,7 @@ class _StepPasses:
             for segment in layout.passes.forward:
                 for unit in segment.gathers:
                     await stream.gather(unit)
-                await tensor_parallel.simulate_forward(worker, replica.job, segment.scale(scales))
+                await replica.job.simulate_forward(worker, segment.scale(scales))
                 if segment.frees:
                     stream.free(segment.unit)
             packed = dict.fromkeys(buffer for unit in layout.units for buffer in unit.buffers)

@@ -17,7 +17,6 @@ from torch import Tensor
 
 from simdist._src.base.errors import RunError
 from simdist._src.models.stages import StagePass, Tensors
-from simdist._src.training.parallelism import tensor_parallel
 from simdist._src.training.parallelism.job import Job
 from simdist._src.training.parallelism.label_weights import LabelWeights, weigh_labels
 from simdist._src.training.parallelism.layout import Layout, Values
@@ -245,7 +244,7 @@ class StagePasses:
         for segment in self.layout.passes.forward:
             for unit in segment.gathers if local else ():
                 await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await tensor_parallel.simulate_forward(worker, self.job, segment.scale(scales))
+            await self.job.simulate_forward(worker, segment.scale(scales))
 
     @uniform
     async def _record_backward(self, worker: Worker, local: Values, scales: CostScales) -> None:
@@ -254,4 +253,4 @@ class StagePasses:
             for unit in segment.gathers if local else ():
                 await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
             if segment.runs:
-                await tensor_parallel.simulate_backward(worker, self.job, segment.scale(scales))
+                await self.job.simulate_backward(worker, segment.scale(scales))

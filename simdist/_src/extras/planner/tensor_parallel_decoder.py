@@ -71,7 +71,7 @@ class TensorParallelDecoder(BaseDecoderTask):
         self._stream_parts = size if sequence_parallel else 1
         shape = settings.batch, settings.context // self._stream_parts, settings.width
         root = tuple(map(self._split_param, settings.root_specs()))
-        block = tuple(map(self._split_param, settings._list_local_specs("", experts)))
+        block = tuple(map(self._split_param, settings.list_local_specs("", experts)))
         blocks = [tuple(replace(spec, name=f"blocks.{i}.{spec.name}") for spec in block) for i in range(settings.depth)]
         super().__init__(root, blocks, shape, dtype, META)
         self.tensor_split = self._describe_split()

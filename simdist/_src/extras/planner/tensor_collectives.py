@@ -20,48 +20,43 @@ from math import prod
 
 import torch
 
+from simdist._src.extras.planner import expert_collectives
 from simdist._src.models.tensor_split import SegmentCollectives, TensorCollective
-from simdist._src.training.parallelism import expert_parallel
 from simdist._src.training.parallelism.job import Job
-from simdist._src.training.parallelism.pass_order import SegmentPass, compute_backward, compute_forward
+from simdist._src.training.parallelism.pass_order import SegmentPass
 from simdist._src.training.parallelism.unit_layout import UnitLayout
 from simdist._src.worker.program import Axis, Worker
 from simdist._src.worker.program.transfer_labels import TENSOR_BACKWARD, TENSOR_FORWARD, cached_label
 
 
-async def simulate_forward(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Simulate the forward computation of ``segment``, and then any tensor- and expert-parallel collectives."""
-    await compute_forward(worker, segment, job.computes_in, job.precision.float8)
-    await expert_parallel.exchange_tokens(job, segment)
-    for collectives in _list_collectives(job, segment):
-        await _repeat_elementwise(worker, job, TENSOR_FORWARD, segment, collectives.redundant[0])
-        await _issue(job, TENSOR_FORWARD, segment.unit.name, collectives.forward)
+class SplitJob(Job):
+    """A job that adds the collectives of tensor and expert parallelism after each segment's computation."""
 
+    async def simulate_forward(self, worker: Worker, segment: SegmentPass) -> None:
+        await super().simulate_forward(worker, segment)
+        await expert_collectives.exchange_tokens(self, segment)
+        for collectives in _list_collectives(self, segment):
+            await _repeat_elementwise(worker, self, TENSOR_FORWARD, segment, collectives.redundant[0])
+            await _issue(self, TENSOR_FORWARD, segment.unit.name, collectives.forward)
 
-async def simulate_backward(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Like :func:`simulate_forward`, for the backward pass and its recomputation."""
-    await compute_backward(worker, segment, job.computes_in, job.activation_checkpointing, job.precision.float8)
-    await expert_parallel.exchange_token_grads(job, segment)
-    for collectives in reversed(_list_collectives(job, segment)):
-        recomputed = collectives.recomputed.get(job.activation_checkpointing, ())
-        forward, backward = collectives.redundant
-        await _repeat_elementwise(worker, job, TENSOR_BACKWARD, segment, backward + forward * bool(recomputed))
-        await _issue(job, TENSOR_BACKWARD, segment.unit.name, recomputed + collectives.backward)
+    async def simulate_backward(self, worker: Worker, segment: SegmentPass) -> None:
+        await super().simulate_backward(worker, segment)
+        await expert_collectives.exchange_token_grads(self, segment)
+        for collectives in reversed(_list_collectives(self, segment)):
+            recomputed = collectives.recomputed.get(self.activation_checkpointing, ())
+            forward, backward = collectives.redundant
+            await _repeat_elementwise(worker, self, TENSOR_BACKWARD, segment, backward + forward * bool(recomputed))
+            await _issue(self, TENSOR_BACKWARD, segment.unit.name, recomputed + collectives.backward)
 
+    async def sum_partial_gradients(self, unit: UnitLayout) -> None:
+        partial = self.task.tensor_split.partial_gradients if self.task.tensor_split else ()
+        if numel := sum(prod(piece.shape) for piece in unit.pieces if piece.name in partial):
+            norms = TensorCollective("all_reduce", "norms", numel, self.reduces_in)
+            await _issue(self, "grad_reduce", unit.name, [norms])
 
-async def sum_partial_gradients(job: Job, unit: UnitLayout) -> None:
-    """Simulate the gradient all-reduce of norm layers that see only one tensor-parallel rank's tokens or heads."""
-    if job.task.tensor_split is None:
-        return
-    numel = sum(prod(piece.shape) for piece in unit.pieces if piece.name in job.task.tensor_split.partial_gradients)
-    if numel:
-        await _issue(job, "grad_reduce", unit.name, [TensorCollective("all_reduce", "norms", numel, job.reduces_in)])
-
-
-async def sum_scalar(job: Job, purpose: str, name: str) -> None:
-    """Record the bytes and time of summing a float32, such as a squared norm, over the tensor-parallel workers."""
-    if job.task.tensor_split is not None:
-        await _issue(job, purpose, name, [TensorCollective("all_reduce", "total", 1, torch.float32)])
+    async def sum_scalar(self, purpose: str, name: str) -> None:
+        if self.task.tensor_split is not None:
+            await _issue(self, purpose, name, [TensorCollective("all_reduce", "total", 1, torch.float32)])
 
 
 def _list_collectives(job: Job, segment: SegmentPass) -> list[SegmentCollectives]:
@@ -95,7 +90,7 @@ async def _issue(job: Job, purpose: str, unit: str, collectives: Iterable[Tensor
         dtype: torch.dtype = own_dtype or getattr(torch, job.computes_in)
         # All ranks of a group send the same shapes, so rank 0 represents all of them.
         axis = Axis.from_rank(
-            "tensor", size, 0, cached_label(purpose, f"{unit}:{part}", "packed", expert_parallel.CODEC_NAMES[dtype])
+            "tensor", size, 0, cached_label(purpose, f"{unit}:{part}", "packed", expert_collectives.CODEC_NAMES[dtype])
         )
         x = torch.empty(numel // size if op == "all_gather" else numel, dtype=dtype, device="meta")
         if op == "all_gather":
