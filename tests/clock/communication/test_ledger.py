@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import hashlib
+import random
 
 import pytest
 
 from simdist._src.clock.communication.algorithms import Direct, Plan, Ring
 from simdist._src.clock.communication.algorithms.base import OPS
-from simdist._src.clock.communication.descriptors import CollectiveOp, ComputeOp, SendOp, SleepOp, StepOps
+from simdist._src.clock.communication.descriptors import CollectiveOp, ComputeOp, SendOp
 from simdist._src.clock.communication.ledger import COLUMNS, Ledger
 from simdist.program import MeshShape
 from tests.clock.communication.helpers import one_plan
-
-GATHER = CollectiveOp("all_gather", "shards", "param_gather", "blocks.0", "bf16", 1200)
-REDUCE = CollectiveOp("all_reduce", "replicas", "grad_reduce", "blocks.0", "fp32", 1001)
-STEP: StepOps = ((GATHER, ComputeOp(5.0)), (SleepOp(1.0),), (REDUCE, GATHER))
-TIMINGS = [(0.0, 1.0), (1.0, 2.0), (1.5, 2.5)]
 
 
 def ledger(plan: Plan | None = None) -> Ledger:
@@ -24,24 +20,62 @@ def ledger(plan: Plan | None = None) -> Ledger:
     return Ledger(mesh, one_plan(mesh, plan or Ring()))
 
 
-def booked(step: StepOps, times: list[tuple[float, float]], number: int = 1) -> Ledger:
-    book = ledger()
-    book.add_step(number, step, times)
-    return book
+#: The bytes that a ring of n ranks sends in all, in multiples of the payload.
+RING_FORMS = {
+    "all_reduce": lambda n: 2 * (n - 1),
+    "all_gather": lambda n: n - 1,
+    "reduce_scatter": lambda n: n - 1,
+    "broadcast": lambda n: n - 1,
+}
 
 
-def test_a_row_per_collective_with_the_columns_of_the_contract() -> None:
-    table = booked(STEP, TIMINGS).columns()
-    assert tuple(table) == COLUMNS
-    assert table["tensor"] == ["blocks.0"] * 3
-    assert table["op"] == ["all_gather", "all_reduce", "all_gather"]
-    assert table["axis"] == ["shards", "replicas", "shards"]
-    assert table["group_size"] == [4, 2, 4]
-    assert table["groups"] == [2, 4, 2]
-    assert table["payload_bytes"] == [1200, 1001, 1200]
-    assert table["codec"] == ["bf16", "fp32", "bf16"]
-    assert table["plan"] == ["ring"] * 3
-    assert list(zip(table["start_seconds"], table["end_seconds"], strict=True)) == TIMINGS
+def draw_collective(draw: random.Random) -> CollectiveOp:
+    names = (RING_FORMS, ("replicas", "shards", "workers"), ("optimizer", "grad_reduce"), "vw", ("fp32", "bf16"))
+    return CollectiveOp(*(draw.choice([*choices]) for choices in names), draw.choice([0, 7, 1000, 2**40 + 1]))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_drawn_ledger_has_the_rows_totals_and_hash_of_the_closed_forms(seed: int) -> None:
+    draw = random.Random(seed)
+    mesh = MeshShape(draw.randint(2, 4), draw.randint(2, 5))
+    sizes = {"replicas": mesh.replicas, "shards": mesh.shards, "workers": mesh.replicas * mesh.shards}
+    book = Ledger(mesh, one_plan(mesh, Ring()))
+    # As in a run, steps repeat, and so do the collectives within one.
+    pool = [draw_collective(draw) for _ in range(4)]
+    kinds = [tuple((draw.choice(pool), ComputeOp(1.0)) for _ in range(draw.randint(1, 5))) for _ in range(2)]
+    rows = []
+    for step in range(1, 7):
+        ops = draw.choice(kinds)
+        times = [(draw.random(), draw.random()) for _ in ops]
+        if draw.random() < 0.5:
+            book.add_step(step, ops, times)
+        else:
+            book.defer_step(step, ops, times.copy)
+        for (op, _), span in zip(ops, times, strict=True):
+            size = sizes[op.axis]
+            groups = sizes["workers"] // size
+            total = groups * RING_FORMS[op.op](size) * op.payload_bytes
+            sent = op.payload_bytes, total / groups / size, total
+            rows.append((step, op.op, op.purpose, op.tensor, op.axis, size, groups, *sent, op.codec, "ring", *span))
+        assert book.step_bytes(ops) == sum(row[9] for row in rows if row[0] == step)
+        for size in draw.choices(range(1, 99), k=draw.randint(0, 2)):
+            book.add(
+                step, book.make_send_entry(SendOp(1, size, "outer_sync", "x", "fp16", "tag", wait=True)), 0.5, 0.75
+            )
+            rows.append(
+                (step, "send", "outer_sync", "x", "", 2, 1, size, float(size), size, "fp16", "direct", 0.5, 0.75)
+            )
+
+    table = book.columns()
+    assert (tuple(table), list(zip(*table.values(), strict=True)), len(book)) == (COLUMNS, rows, len(rows))
+    assert book.sum_bytes_by_step() == {step: sum(row[9] for row in rows if row[0] == step) for step in range(1, 7)}
+    assert book.total_bytes == sum(row[9] for row in rows)
+    for count in (book.count_entries, book.count_transfers):
+        weighted = count(lambda step: 10**step)
+        assert sum(n for _, n in weighted) == sum(10 ** row[0] for row in rows)
+        assert sum(n * entry.sent_bytes_total for entry, n in weighted) == sum(10 ** row[0] * row[9] for row in rows)
+    text = "".join("\x1f".join(map(str, row[:-2])) + "\n" for row in rows)
+    assert book.sha256("prefix") == hashlib.sha256(f"prefix{text}".encode()).hexdigest()
 
 
 @pytest.mark.cover("pairs")
@@ -61,60 +95,6 @@ def test_sent_bytes_are_the_plans_over_all_groups(plan: Plan, op: str, axis: str
     assert entry.sent_bytes_per_worker == pytest.approx(sum(sent) / members, rel=1e-15)
 
 
-def test_totals_add_up() -> None:
-    book = booked(STEP, TIMINGS)
-    book.add_step(2, STEP, TIMINGS)
-    assert len(book) == 6
-    # columns are of any type; this one's are numbers
-    sent = sum(book.columns()["sent_bytes_total"])  # type: ignore[arg-type]
-    assert book.total_bytes == 2 * book.step_bytes(STEP) == sent
-    # all-gather: 3 x 1200 in each of two groups, twice; all-reduce: 2 x 1001 in each of four
-    assert book.step_bytes(STEP) == 2 * (2 * 3 * 1200) + 4 * 2 * 1001
-
-
-def test_a_message_is_sent_once_by_one_worker() -> None:
-    book = ledger()
-    entry = book.make_send_entry(SendOp(3, 77, "outer_sync", "x", "fp16", "tag", wait=True))
-    book.add(4, entry, 0.5, 0.75)
-    row = {name: values[0] for name, values in book.columns().items()}
-    assert (row["step"], row["op"], row["payload_bytes"], row["sent_bytes_total"]) == (4, "send", 77, 77)
-    assert (row["group_size"], row["groups"], row["codec"], row["plan"]) == (2, 1, "fp16", "direct")
-    assert book.total_bytes == 77
-
-
 def test_the_number_of_times_must_match() -> None:
     with pytest.raises(ValueError, match="zip"):
-        booked(STEP, TIMINGS[:2])
-
-
-def test_times_do_not_show_in_the_hash() -> None:
-    later = [(start + 1, end + 3) for start, end in TIMINGS]
-    assert booked(STEP, TIMINGS).sha256() == booked(STEP, later).sha256()
-    assert COLUMNS[-2:] == ("start_seconds", "end_seconds")
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"op": "all_to_all"},
-        {"axis": "replicas"},
-        {"purpose": "optimizer"},
-        {"tensor": "blocks.1"},
-        {"codec": "fp16"},
-        {"payload_bytes": 1204},
-    ],
-    ids=lambda change: next(iter(change)),
-)
-def test_all_else_shows_in_the_hash(change: dict[str, object]) -> None:
-    # fields by name, of several types
-    changed = ((replace(GATHER, **change), *STEP[0][1:]), *STEP[1:])  # type: ignore[arg-type]
-    assert booked(changed, TIMINGS).sha256() != booked(STEP, TIMINGS).sha256()
-
-
-def test_step_order_and_plan_show_in_the_hash() -> None:
-    own = booked(STEP, TIMINGS).sha256()
-    assert booked(STEP, TIMINGS, number=2).sha256() != own
-    assert booked(STEP[::-1], TIMINGS).sha256() != own
-    other = ledger(Direct())
-    other.add_step(1, STEP, TIMINGS)
-    assert other.sha256() != own
+        ledger().add_step(1, ((draw_collective(random.Random(0)),),), [])

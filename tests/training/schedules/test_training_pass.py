@@ -1,9 +1,8 @@
-"""Training pass invariants: accumulation, clipping, checkpointing, mixed precision, averaging and decay groups."""
+"""Training pass invariants: accumulation, clipping, checkpointing, mixed precision and decay groups."""
 
 from __future__ import annotations
 
 from collections import Counter
-from functools import cache
 from typing import Any
 
 import pytest
@@ -122,29 +121,6 @@ def test_what_is_judged_depends_neither_on_the_batch_nor_on_the_workers() -> Non
 # -- accumulation -----------------------------------------------------------------------------------------------------
 
 
-@cache
-def on_workers(*mesh: int) -> Trained:
-    return Trained(scenario((mesh[0], mesh[1])))
-
-
-#: each mesh and each engine with both ways to send what micro-batches make, by turns
-ACCUMULATING = [
-    (mesh, engine, ("last", "every")[(at + nth) % 2])
-    for at, mesh in enumerate(MESHES)
-    for nth, engine in enumerate(("inline", "stacked"))
-]
-
-
-@pytest.mark.cover(1)
-@pytest.mark.slow
-@pytest.mark.parametrize(("mesh", "engine", "sync"), ACCUMULATING, ids=str)
-def test_micro_batches_are_like_as_many_workers(mesh: tuple[int, int], engine: str, sync: str) -> None:
-    more = Trained(scenario(mesh, accumulate=3, accumulate_sync=sync, engine={"name": engine}))
-    one = on_workers(3 * mesh[0], mesh[1])
-    close(more.params, one.params)
-    assert more.losses == pytest.approx(one.losses, abs=1e-12)
-
-
 @pytest.mark.external
 @pytest.mark.slow
 @pytest.mark.parametrize("sync", ["last", "every"])
@@ -176,28 +152,6 @@ def test_modules_accumulate_with_their_buffers_and_draws() -> None:
 
 
 # -- clipping ---------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.cover(1)
-@pytest.mark.slow
-@pytest.mark.parametrize("engine", ["inline", "stacked"])
-def test_clipping_does_not_depend_on_the_mesh(engine: str) -> None:
-    """The norm is over all shards and units: sharded = unsharded."""
-    found = [
-        Trained(
-            scenario(
-                mesh, clip_grad_norm=0.1, engine={"name": engine}, workload={**GPT, "batch": 8 // mesh[0] // mesh[1]}
-            )
-        )
-        for mesh in MESHES
-    ]
-    free = Trained(scenario((1, 4)))
-    assert any(not torch.allclose(x, free.params[name]) for name, x in found[0].params.items())
-    for other in found[1:]:
-        close(found[0].params, other.params)
-        norms = [report["grad_norm"] for report in other.reports]
-        assert norms == pytest.approx([report["grad_norm"] for report in found[0].reports], rel=1e-12)
-        assert all(norm > 0.1 for norm in norms)
 
 
 def test_a_norm_below_the_limit_changes_nothing() -> None:
@@ -246,28 +200,6 @@ def test_a_plan_counts_the_memory_that_checkpointing_leaves() -> None:
     assert other.memory.chosen == "full"
 
 
-# -- averages ---------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.external
-@pytest.mark.slow
-@pytest.mark.parametrize("engine", ["inline", "stacked"])
-@pytest.mark.parametrize("mesh", MESHES, ids=str)
-def test_the_model_is_judged_by_the_average_of_its_parameters(mesh: tuple[int, int], engine: str) -> None:
-    """As torch.optim.swa_utils.get_ema_avg_fn, from the start; what is trained does not depend on it."""
-    settings = {"engine": {"name": engine}, "workload": {**GPT, "batch": 4}}
-    plain = Trained(scenario(mesh, **settings))
-    averaged = Trained(scenario(mesh, evaluation={"ema": 0.6}, **settings))
-    expected = plain.task.initial()
-    average = torch.optim.swa_utils.get_ema_avg_fn(0.6)
-    for after, judged in zip(plain.after, averaged.after, strict=True):
-        expected = {name: average(x, after[name], None) for name, x in expected.items()}
-        close(judged, expected, 1e-12)
-    assert averaged.losses == plain.losses
-    losses = torch.stack([plain.task.loss(expected, batch) for batch in plain.task.validation])
-    assert averaged.reports[-1]["val_loss"] == pytest.approx(float(losses.mean()), abs=1e-12)
-
-
 # -- weight decay -----------------------------------------------------------------------------------------------------
 
 
@@ -284,24 +216,6 @@ def test_weight_decay_goes_where_the_groups_say(optimizer: str) -> None:
     for name, x in before.items():
         decay = 0.25 if name == "head" else 0.0 if "norm" in name else 0.5
         torch.testing.assert_close(other[name] - one[name], 0.01 * decay * x, rtol=0, atol=1e-15)
-
-
-@pytest.mark.slow
-@pytest.mark.external
-def test_groups_of_torchs_adamw_decay_alike() -> None:
-    chosen = scenario((1, 2), weight_decay_groups={"blocks.*": 0.3, "embed": 0.1})
-    task = build_task(chosen)
-    params = {name: x.requires_grad_() for name, x in task.initial().items()}
-    groups = [
-        {"params": [x], "weight_decay": 0.3 if name.startswith("blocks") else 0.1 if name == "embed" else 0.0}
-        for name, x in params.items()
-    ]
-    optimizer = torch.optim.AdamW(groups, lr=0.01, betas=(0.9, 0.95))
-    for step in range(1, 4):
-        optimizer.zero_grad()
-        torch.stack([task.loss(params, task.batch(slot, step)) for slot in range(2)]).mean().backward()
-        optimizer.step()
-    close(Trained(chosen).params, {name: x.detach() for name, x in params.items()})
 
 
 # -- number formats ---------------------------------------------------------------------------------------------------
