@@ -245,7 +245,7 @@ class BlockAllToAll(BlockCollective):
         if self.coder.is_elementwise_deterministic:
             return _dense(self.decode_slice(payload, 0, target).movedim(0, dim - 1).flatten(dim - 1, dim))
         messages = (tuple(map(_dense, parts)) for parts in zip(*payload, strict=True))
-        return torch.cat([self.decode_slice(one, source, target) for source, one in enumerate(messages)], dim)
+        return torch.cat([self.decode_slice(message, source, target) for source, message in enumerate(messages)], dim)
 
     def decode_slice(self, payload: Payload, source: int, target: int) -> Tensor:
         """Decode ``payload``, the chunk that rank ``source`` sent to rank ``target`` in this all-to-all."""

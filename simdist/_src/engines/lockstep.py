@@ -239,10 +239,10 @@ def _are_alike(wave: Wave, other: Wave) -> bool:
 def _contrast_waves(wave: Wave, other: Wave) -> str:
     """Describe a wave's requests, with the fields that tell them from those of ``other`` if their names do not."""
     texts = list(map(format_request, wave))
-    for index, (own, theirs) in enumerate(zip(wave, other, strict=False)):
-        if texts[index] == format_request(theirs) and not _are_alike((own,), (theirs,)):
+    for index, (ours, theirs) in enumerate(zip(wave, other, strict=False)):
+        if texts[index] == format_request(theirs) and not _are_alike((ours,), (theirs,)):
             others = _list_fields(theirs)
-            differing = (f"{key}={value!r}" for key, value in _list_fields(own).items() if value != others[key])
+            differing = (f"{key}={value!r}" for key, value in _list_fields(ours).items() if value != others[key])
             texts[index] += f" with {', '.join(differing)}"
     return "; ".join(texts)
 

@@ -102,5 +102,7 @@ def _divide(scenario: Scenario, micro_batches: int) -> tuple[float, list[WorkerG
     # Rounding one group's share up lengthens the step, so the other groups can take more examples too.
     durations = sorted({math.ceil(round(most * speed / max(speeds), 6)) / speed for speed in speeds})
     best = max(map(fill, durations), key=measure_balance)
-    divided = [one.model_copy(update={"batch_share": count / most}) for one, count in zip(groups, best, strict=True)]
+    divided = [
+        group.model_copy(update={"batch_share": count / most}) for group, count in zip(groups, best, strict=True)
+    ]
     return measure_balance(best), divided

@@ -325,19 +325,19 @@ def _describe_code(code: CodeType) -> Any:
         return int(np.searchsorted(offsets, offset))
 
     described = []
-    for one, following in itertools.zip_longest(instructions, instructions[1:]):
-        argument = one.argval
+    for current, following in itertools.zip_longest(instructions, instructions[1:]):
+        argument = current.argval
         if following is not None and following.argval in ("__doc__", "__firstlineno__"):  # of a nested class
             argument = None
-        elif one.opcode in dis.hasjrel or one.opcode in dis.hasjabs:
+        elif current.opcode in dis.hasjrel or current.opcode in dis.hasjabs:
             argument = locate(argument)
-        elif one.opcode in dis.hasconst:
-            argument = code.co_consts[one.arg or 0]
+        elif current.opcode in dis.hasconst:
+            argument = code.co_consts[current.arg or 0]
         if isinstance(argument, CodeType):
             argument = _describe_code(argument)
         elif isinstance(argument, frozenset):
             argument = sorted(map(repr, argument))
-        described.append((one.opname.replace("LOAD_METHOD", "LOAD_ATTR"), argument))
+        described.append((current.opname.replace("LOAD_METHOD", "LOAD_ATTR"), argument))
     handlers = getattr(dis.Bytecode(code), "exception_entries", ())
     arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     return (
@@ -351,12 +351,16 @@ def _describe_code(code: CodeType) -> Any:
 def _iter_global_reads(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the globals that ``code`` loads. Of ``args.lr`` or ``CONFIG["lr"]``, only that part is a dependency."""
     instructions = _list_instructions(code)
-    for index, one in enumerate(instructions):
-        if isinstance(one.argval, CodeType):
-            yield from _iter_global_reads(one.argval, namespace)
-        if one.opname not in ("LOAD_GLOBAL", "LOAD_NAME") or one.argval not in namespace or one.argval[:2] == "__":
+    for index, instruction in enumerate(instructions):
+        if isinstance(instruction.argval, CodeType):
+            yield from _iter_global_reads(instruction.argval, namespace)
+        if (
+            instruction.opname not in ("LOAD_GLOBAL", "LOAD_NAME")
+            or instruction.argval not in namespace
+            or instruction.argval[:2] == "__"
+        ):
             continue
-        path = one.argval
+        path = instruction.argval
         value = namespace[path]
         rest = iter(instructions[index + 1 :])
         for access in rest:

@@ -51,7 +51,9 @@ def select_sites(scenario: Scenario, sites: list[list[int]]) -> dict[str, Any]:
         **_place_workers(scenario, [hosts[worker] for worker in workers]),
     }
     if speeds:
-        overrides["compute.speeds"] = {index: speeds[one] for index, one in enumerate(workers) if one in speeds}
+        overrides["compute.speeds"] = {
+            index: speeds[worker] for index, worker in enumerate(workers) if worker in speeds
+        }
     if groups := scenario.compute.list_worker_groups():
         kept = [
             group.model_copy(update={"workers": len(list(members)), "batch_share": 1.0})

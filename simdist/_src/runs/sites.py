@@ -70,7 +70,8 @@ class SiteLayout:
     def split_batches(self, points: Mapping[str, Scenario], given: Collection[str]) -> dict[str, Scenario]:
         """Divide each scenario's batch among the listed sites by speed, given the keys that the user has set."""
         return {
-            name: split_batch(one, "accumulate" not in given) if self.specs else one for name, one in points.items()
+            name: split_batch(point, "accumulate" not in given) if self.specs else point
+            for name, point in points.items()
         }
 
     @property

@@ -97,8 +97,10 @@ class StartState:
         """Return the tensors that ``other`` has with other values. Between processors, rounding does not count."""
         is_exact = self.arithmetic == other.arithmetic
         pairs = {name: (self.weights.get(name), other.weights.get(name)) for name in {**self.weights, **other.weights}}
-        pairs |= {name: (own, other.buffers[name]) for name, own in self.buffers.items() if name in other.buffers}
-        return [name for name, (own, theirs) in pairs.items() if not (own and theirs and _match(own, theirs, is_exact))]
+        pairs |= {name: (buffer, other.buffers[name]) for name, buffer in self.buffers.items() if name in other.buffers}
+        return [
+            name for name, (ours, theirs) in pairs.items() if not (ours and theirs and _match(ours, theirs, is_exact))
+        ]
 
 
 def describe_start(scenario: Scenario, task: Task, place: str) -> StartState:

@@ -24,7 +24,7 @@ def list_entry_points() -> list[tuple[str, str, str]]:
 
     declared = entry_points()
     found = ((kind, point) for kind, title in CATEGORIES.items() for point in declared.select(group=f"simdist.{title}"))
-    return sorted({(kind, one.name, "".join(one.value.partition("[")[0].split())) for kind, one in found})
+    return sorted({(kind, entry.name, "".join(entry.value.partition("[")[0].split())) for kind, entry in found})
 
 
 def find_entry_point(kind: str, name: str) -> str | None:

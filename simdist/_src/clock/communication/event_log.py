@@ -95,7 +95,7 @@ def average_metrics(reports: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
         for name, value in report.items():
             if value is not None:
                 values[name].append(value)
-    return {name: _average(own) for name, own in values.items()}
+    return {name: _average(samples) for name, samples in values.items()}
 
 
 def _average(values: list[Any]) -> Any:

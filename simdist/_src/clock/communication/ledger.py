@@ -152,7 +152,7 @@ class Ledger:
         for op, plans in zip(collectives, self._plans(ops), strict=True):
             if op.by_group:
                 parts = zip(op.by_group, plans, self.mesh.list_groups(op.axis), strict=True)
-                entries += [self.make_collective_entry(own, [plan], group) for own, plan, group in parts]
+                entries += [self.make_collective_entry(part, [plan], group) for part, plan, group in parts]
                 continue
             key = id(op), id(plans)
             if key not in known:

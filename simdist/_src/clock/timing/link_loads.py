@@ -56,8 +56,8 @@ class LinkLoads:
         #: For each distinct step, the payload bytes of each kind.
         self._payloads = [Counter[int]() for _ in distinct]
         whole = Counter[int]()
-        for payloads, own, repeats in zip(self._payloads, distinct.values(), np.bincount(self._order), strict=True):
-            for key, count in Counter(map(id, own)).items():
+        for payloads, step, repeats in zip(self._payloads, distinct.values(), np.bincount(self._order), strict=True):
+            for key, count in Counter(map(id, step)).items():
                 payloads[kinds[key]] += count * entries[key].payload_bytes
             whole.update({kind: int(repeats) * size for kind, size in payloads.items()})
         self.totals = np.zeros(len(network.links))

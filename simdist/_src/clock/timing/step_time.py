@@ -157,7 +157,7 @@ class _PreparedStep:
             return self.planner.select_plans(axis, op, size, root)
         groups = self.planner.groups
         tasks = (task.select_worker(groups, group[0]) for group in groups.by_axis[axis])
-        return tuple(self._select_plans(own)[index] for index, own in enumerate(tasks))
+        return tuple(self._select_plans(group_ops)[index] for index, group_ops in enumerate(tasks))
 
     @cached_property
     def detached(self) -> DetachedGraph:
@@ -424,7 +424,7 @@ class _ConditionSample:
         nominal = self._nominal._time_alone(step, buckets)
         # A slow phase of the links holds fewer steps.
         drawn = self._draw_links(step) if nominal else []
-        pace = math.fsum(times / one._time_alone(step, buckets) for one, times in drawn)
+        pace = math.fsum(times / simulator._time_alone(step, buckets) for simulator, times in drawn)
         seconds = sum(times for _, times in drawn) / pace if drawn else nominal
         slowed, weights = self._stragglers
         delays = (weight * (slowed._time_alone(step, buckets, n) - nominal) for n, weight in enumerate(weights))

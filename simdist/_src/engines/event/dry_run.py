@@ -143,7 +143,7 @@ class EventDryRun:
         issued = self.log.wave_indices[worker]
         if (iteration := offer.find_repeated(issued)) is None:
             return None
-        latest = list(takewhile(lambda one: one.wave >= iteration.start, reversed(self._messages[worker])))
+        latest = list(takewhile(lambda recorded: recorded.wave >= iteration.start, reversed(self._messages[worker])))
         for _, channel, message, is_sent in latest[::-1] * offer.count:
             if is_sent:
                 self._deliver(channel, message)

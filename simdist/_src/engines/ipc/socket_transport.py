@@ -62,7 +62,9 @@ class SocketExchange(Exchange):
         self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[TensorSpec]], topic: WaveHeader
     ) -> dict[int, list[Tensor]]:
         messages = {block: IncomingMessage(specs, CPU) for block, specs in incoming.items()}
-        self._transfer(pack_messages(outgoing, CPU), {block: one.buffers for block, one in messages.items()}, topic)
+        self._transfer(
+            pack_messages(outgoing, CPU), {block: message.buffers for block, message in messages.items()}, topic
+        )
         return {block: message.unpack() for block, message in messages.items()}
 
     def barrier(self, topic: WaveHeader) -> None:

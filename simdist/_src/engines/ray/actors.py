@@ -220,7 +220,10 @@ class ActorGroup:
             found = [self._fork_server.enter_context(preload_workers_with(found[0]))] * len(found)
         for actor in self._actors:
             ray.kill(actor)
-        places = [own | {"runtime_env": {"env_vars": env}} for own, env in zip(self._options, found, strict=True)]
+        places = [
+            actor_options | {"runtime_env": {"env_vars": env}}
+            for actor_options, env in zip(self._options, found, strict=True)
+        ]
         self._create_actors(places, actor_class, *args)
 
     def _create_actors(self, places: list[dict[str, Any]], actor_class: type[Actor], *args: Any) -> None:
@@ -451,8 +454,8 @@ class ActorGroup:
 def check_capacities(needs: Sequence[MemoryNeed], capacities: Sequence[Sequence[Capacity]]) -> None:
     """Raise InputError if the actors that share a memory need more than it has. Both arguments are per actor."""
     shares: dict[Capacity, list[int]] = defaultdict(list)
-    for need, own in zip(needs, capacities, strict=True):
-        for capacity, size in zip(own, need, strict=False):
+    for need, actor_capacities in zip(needs, capacities, strict=True):
+        for capacity, size in zip(actor_capacities, need, strict=False):
             shares[capacity].append(size)
     for capacity, sizes in shares.items():
         if sum(sizes) > capacity.size:

@@ -216,7 +216,9 @@ def restore_states(
                     large = () if outline is None else outline.list_parts(select(outline.plain, workers))
                     files[actor].append((source, {source.name, *large}))
     _relay_missing(group, files)
-    return group.wait_for([group.submit_one(i, "restore_blocks", own, *arguments) for i, own in enumerate(sources)])
+    return group.wait_for(
+        [group.submit_one(i, "restore_blocks", actor_sources, *arguments) for i, actor_sources in enumerate(sources)]
+    )
 
 
 def _relay_missing(group: ActorGroup, files: Sequence[Sequence[tuple[StoredBlock, Collection[str]]]]) -> None:
@@ -227,7 +229,9 @@ def _relay_missing(group: ActorGroup, files: Sequence[Sequence[tuple[StoredBlock
     if not owners:
         return
     with mark_folder(next(iter(owners)).parent) as marker:
-        answers = group.wait_for([group.submit_one(i, "list_missing", own, marker) for i, own in enumerate(files)])
+        answers = group.wait_for(
+            [group.submit_one(i, "list_missing", actor_files, marker) for i, actor_files in enumerate(files)]
+        )
     lacking = defaultdict(list)
     for actor, paths in enumerate(answers):
         for path in paths:

@@ -30,7 +30,9 @@ _CLOCK_ERROR = 0.99
 def merge_concurrent(transfers: Sequence[Transfer], notes: list[str]) -> list[Transfer]:
     """Replace the transfers that shared a direction at the same time by one transfer with all their streams."""
     # Only one host's clock is compared with itself.
-    directions = group_by(transfers, lambda one: (one.source, one.target, one.protocol, one.process.host))
+    directions = group_by(
+        transfers, lambda measured: (measured.source, measured.target, measured.protocol, measured.process.host)
+    )
     merged = []
     for (source, target, *_), group in directions.items():
         batches = [(batch, "their times overlap") for batch in _find_overlaps(group)]
@@ -60,7 +62,7 @@ def merge_concurrent(transfers: Sequence[Transfer], notes: list[str]) -> list[Tr
 
 def _group_ports(transfers: Sequence[Transfer]) -> list[list[Transfer]]:
     """Group distinct transfers by their port, on which only one runs at a time."""
-    return list(group_by(dict.fromkeys(transfers), lambda one: one.process.port).values())
+    return list(group_by(dict.fromkeys(transfers), lambda measured: measured.process.port).values())
 
 
 def _find_overlaps(transfers: Sequence[Transfer]) -> Iterator[list[Transfer]]:
@@ -68,12 +70,12 @@ def _find_overlaps(transfers: Sequence[Transfer]) -> Iterator[list[Transfer]]:
     batch: list[Transfer] = []
     end = 0.0
     timed = [(transfer.process.start, transfer) for transfer in transfers if transfer.process.start is not None]
-    for start, one in sorted(timed, key=lambda pair: pair[0]):
+    for start, timed_transfer in sorted(timed, key=lambda pair: pair[0]):
         if batch and start + _CLOCK_ERROR > end:
             yield batch
             batch = []
-        end = min(end, start + one.process.seconds) if batch else start + one.process.seconds
-        batch.append(one)
+        end = min(end, start + timed_transfer.process.seconds) if batch else start + timed_transfer.process.seconds
+        batch.append(timed_transfer)
     yield batch
 
 
@@ -82,14 +84,14 @@ def _add(transfers: Sequence[Transfer]) -> Transfer:
     if len(transfers) == 1:
         return transfers[0]
     starts = [transfer.process.start or 0.0 for transfer in transfers]
-    ends = [start + one.process.seconds for start, one in zip(starts, transfers, strict=True)]
+    ends = [start + transfer.process.seconds for start, transfer in zip(starts, transfers, strict=True)]
     first, last, span, rate = max(starts), min(ends), max(ends) - min(starts), 0.0
-    for start, one in zip(starts, transfers, strict=True):
-        clipped = [Interval(max(a, first - start), min(b, last - start), value) for a, b, value in one.intervals]
+    for start, measured in zip(starts, transfers, strict=True):
+        clipped = [Interval(max(a, first - start), min(b, last - start), value) for a, b, value in measured.intervals]
         if len(clipped) > 1 and (shared := average_rate([part for part in clipped if part.end > part.start])):
-            rate += one.rate * shared / average_rate(one.intervals)
+            rate += measured.rate * shared / average_rate(measured.intervals)
         else:  # Spread its data over the whole batch, which gives a lower bound.
-            rate += one.rate * (one.process.seconds / span if span > one.process.seconds + 1.5 else 1)
+            rate += measured.rate * (measured.process.seconds / span if span > measured.process.seconds + 1.5 else 1)
     streams, received = (
         sum(transfer.streams for transfer in transfers),
         all(transfer.received for transfer in transfers),

@@ -150,7 +150,10 @@ def _group_transfers(transfers: Sequence[Transfer], notes: list[str]) -> list[_T
             notes.append("the UDP test lost almost nothing, so the link may be faster than the rate set with -b")
     elif len(usable) < len(transfers):
         notes.append("UDP tests are not used, because there is a TCP test")
-    groups = group_by(merge_concurrent(usable, notes), lambda one: (one.source, one.target, one.protocol, one.streams))
+    groups = group_by(
+        merge_concurrent(usable, notes),
+        lambda measured: (measured.source, measured.target, measured.protocol, measured.streams),
+    )
     tests = []
     for key, group in groups.items():
         received = [transfer for transfer in group if transfer.received]
@@ -163,10 +166,10 @@ def _group_transfers(transfers: Sequence[Transfer], notes: list[str]) -> list[_T
 def _group_pings(pings: Sequence[Ping], notes: list[str]) -> dict[str, float]:
     """Return the median round trip in seconds to each target."""
     round_trips = {}
-    for target, own in group_by(pings, lambda ping: ping.target).items():
-        if answered := [ping.round_trip for ping in own if ping.received]:
+    for target, target_pings in group_by(pings, lambda ping: ping.target).items():
+        if answered := [ping.round_trip for ping in target_pings if ping.received]:
             round_trips[target] = statistics.median(answered)
-        sent, received = sum(ping.sent for ping in own), sum(ping.received for ping in own)
+        sent, received = sum(ping.sent for ping in target_pings), sum(ping.received for ping in target_pings)
         if received < sent:
             notes.append(f"{sent - received} of {sent} pings to {target} were lost; simdist does not model packet loss")
     if len(round_trips) > 1:

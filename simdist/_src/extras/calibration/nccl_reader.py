@@ -229,12 +229,12 @@ def _count_gpus(ranks: list[re.Match[str]], where: str, notes: list[str]) -> lis
     device number, a repeated bus address does.
     """
     sizes: list[int] = []
-    for host, own in group_by(ranks, lambda rank: rank["host"].strip()).items():
-        gpus = Counter(rank["device"] for rank in own)
-        if len(gpus) == 1 < len(own):  # Each process may see only its own GPU.
-            gpus = Counter(rank["bus"] for rank in own)
+    for host, host_ranks in group_by(ranks, lambda rank: rank["host"].strip()).items():
+        gpus = Counter(rank["device"] for rank in host_ranks)
+        if len(gpus) == 1 < len(host_ranks):  # Each process may see only its own GPU.
+            gpus = Counter(rank["bus"] for rank in host_ranks)
             if list(gpus) == ["0x00"]:  # Older versions print this for every GPU of some virtual machines.
-                gpus = Counter(rank["rank"] for rank in own)
+                gpus = Counter(rank["rank"] for rank in host_ranks)
             if len(gpus) == len(ranks):
                 notes.append(
                     f"{where}: all ranks have the same host name and device number, and count as one server. If they "

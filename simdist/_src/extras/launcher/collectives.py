@@ -91,15 +91,17 @@ def compute_outputs(calls: Sequence[Call], inputs: Sequence[Tensor], seed: int, 
     op, root = call.op, call.peer or 0
     if any(call.has_unequal_parts for call in calls):
         inputs = [
-            x if one.codec is None else transcode_parts(one.codec, x.split(list(one.inputs)), seed, rank, number)
-            for rank, one, x in zip(call.members, calls, inputs, strict=True)
+            x
+            if rank_call.codec is None
+            else transcode_parts(rank_call.codec, x.split(list(rank_call.inputs)), seed, rank, number)
+            for rank, rank_call, x in zip(call.members, calls, inputs, strict=True)
         ]
     elif call.codec is not None:
         inputs = [inputs[root]] * size if op == "broadcast" else inputs
         outputs = run_encoded(op, call.codec, inputs, root, call.detail == "AVG", seed, number)
-        return [x.flatten() if one.outputs else None for one, x in zip(calls, outputs, strict=True)]
+        return [x.flatten() if rank_call.outputs else None for rank_call, x in zip(calls, outputs, strict=True)]
     if op == "all_to_all":
-        parts = [x.split(list(one.inputs)) for one, x in zip(calls, inputs, strict=True)]
+        parts = [x.split(list(rank_call.inputs)) for rank_call, x in zip(calls, inputs, strict=True)]
         return [torch.cat([sent[rank] for sent in parts]) for rank in range(size)]
     if op == "barrier":
         return [None] * size

@@ -214,7 +214,7 @@ class Hub:
                 return
         if key in self._past:  # the rank gets what the others got, to which its own input did not contribute
             parts = fill_absent(posted, len(call.members))
-            parts[place] = call._replace(placeholder=find_placeholder([one for one, _ in parts])), parts[place][1]
+            parts[place] = call._replace(placeholder=find_placeholder([part for part, _ in parts])), parts[place][1]
             self._complete(parts, [place], number)
             return
         posted[place] = call, data

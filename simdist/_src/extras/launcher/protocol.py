@@ -253,7 +253,7 @@ class Outcome(NamedTuple):
         shapes = dict(later.shapes)
         for rank, report in self.shapes:
             other = shapes.get(rank, report)
-            larger = max(other, report, key=lambda one: one.memory.reserved)
+            larger = max(other, report, key=lambda candidate: candidate.memory.reserved)
             shapes[rank] = larger._replace(reads=tuple(dict.fromkeys(report.reads + other.reads)), groups=other.groups)
         return later._replace(
             notes=tuple(dict.fromkeys(self.notes + later.notes)),

@@ -205,7 +205,7 @@ def _add_non_finite(lines: Sequence[str], matches: Sequence[_Match], groups: Map
             if any(hit.match.span(groups[name]) in replaced for hit in found for name in examples):
                 added[number] = [hit._replace(row={x: y.rstrip(".,;") for x, y in hit.row.items()}) for hit in found]
     kept = (hit for hit in matches if hit.number not in added)
-    return sorted(chain(kept, *added.values()), key=lambda one: one.number)
+    return sorted(chain(kept, *added.values()), key=lambda logged: logged.number)
 
 
 def _replace_non_finite(line: str, number: str) -> tuple[str, dict[tuple[int, int], str]]:
@@ -229,16 +229,16 @@ def _note_cut_line(lines: Sequence[str], matches: Sequence[_Match]) -> list[str]
 def _separate_splits(matches: Sequence[_Match]) -> list[str]:
     """Move the losses of lines that the log labels as another split to that split's column, and return notes."""
     notes = []
-    for name, own in _SPLITS.items():
-        found = [(hit, _find_split(hit.match, name) or own) for hit in matches if name in hit.row]
+    for name, default in _SPLITS.items():
+        found = [(hit, _find_split(hit.match, name) or default) for hit in matches if name in hit.row]
         # If no line has the group's own split, the label is the user's choice.
-        if all(split != own for _, split in found):
+        if all(split != default for _, split in found):
             continue
         moved: dict[str, list[int]] = {}
-        for one, split in found:
-            if split not in (own, "train"):
-                one.row.setdefault(f"{split}_loss", one.row.pop(name))
-                moved.setdefault(f"{split}_loss", []).append(one.number)
+        for matched, split in found:
+            if split not in (default, "train"):
+                matched.row.setdefault(f"{split}_loss", matched.row.pop(name))
+                moved.setdefault(f"{split}_loss", []).append(matched.number)
         notes += [
             f"read {len(numbers):,} of the matches of {name!r} as {column!r}, because of labels as in line {numbers[0]}"
             for column, numbers in moved.items()

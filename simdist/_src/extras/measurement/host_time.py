@@ -53,8 +53,8 @@ def share_cores(seconds: Sequence[float], pools: Sequence[tuple[Hashable, float]
     (4.0, 2.5)
     """
     busy: dict[Hashable, float] = defaultdict(float)
-    for own, (pool, size) in zip(seconds, pools, strict=True):
-        busy[pool] += own / size
+    for task_seconds, (pool, size) in zip(seconds, pools, strict=True):
+        busy[pool] += task_seconds / size
     return max(busy.values())
 
 

@@ -65,6 +65,6 @@ def find_margin(ranking: Ranking) -> Margin | None:
     for method in ranking.rivals:
         days_per_second = method.plan.count_days(1) / method.plan.step_seconds
         curve = method.step_seconds_by_rate
-        curves[method.candidate.label] = {one: seconds * days_per_second for one, seconds in curve.items()}
+        curves[method.candidate.label] = {bandwidth: seconds * days_per_second for bandwidth, seconds in curve.items()}
     winners = [method.candidate.label for method in ranking.tied]
     return measure_margin(curves, winners, rate, rate) if winners[0] in curves else None

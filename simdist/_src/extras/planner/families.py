@@ -142,7 +142,7 @@ def _compress_gradients(matrix: dict[str, Any] | None, knobs: Knobs, shape: Mode
     if matrix == embedding == head:
         return {"compression.replicas": head}
     groups = {"matrix": matrix, "embedding": embedding, "head": shape.has_head and head}
-    return {"compression.replicas": {"groups": {role: one for role, one in groups.items() if one}}}
+    return {"compression.replicas": {"groups": {role: group for role, group in groups.items() if group}}}
 
 
 def _build_encoded(knobs: Knobs, shape: ModelShape) -> dict[str, Any]:

@@ -63,7 +63,7 @@ def estimate_gpu_cost(scenario: Scenario, gpu: str, simulators: SimulatorCache) 
     moments = memory.moments[memory.chosen]
     # Each replica has its gradients and its optimizer's temporaries, but they take turns with the activations.
     shared = [0.0 if moment.what == "optimizer" else moment.activations + moment.working for moment in moments]
-    transient = max(once + replicas * (one.total - once) for one, once in zip(moments, shared, strict=True))
+    transient = max(once + replicas * (moment.total - once) for moment, once in zip(moments, shared, strict=True))
     if scenario.schedule.timeless:
         first_step = scenario.model_copy(update={"steps": 1})
         held = simulators.record(first_step, simulators.get_task(first_step))[1].held

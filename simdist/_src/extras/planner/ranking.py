@@ -279,7 +279,7 @@ def rank_methods(
             with leave_out_on_error(family.label):
                 add_family(family)
     own = vary_scenario(scenario, {})
-    equal = (label for label, one in scenarios.items() if _describe_method(one) == _describe_method(own))
+    equal = (label for label, scenario in scenarios.items() if _describe_method(scenario) == _describe_method(own))
     if (own_label := next(equal, OWN_METHOD)) == OWN_METHOD:
         with leave_out_on_error(OWN_METHOD):
             add_row(Candidate(OWN_METHOD, precision), *planner(own))

@@ -161,7 +161,9 @@ def compare_plans(
     if is_estimated(base.compute):
         low, high = find_compute_range(base.compute).crossover
         notes.append(f"GPU time is estimated, so crossovers may be at {low:.1f} to {high:.1f} times those shown.")
-    needed = {label: extrapolate(multipliers[one.method], baseline.parameters).value for label, one in choices.items()}
+    needed = {
+        label: extrapolate(multipliers[choice.method], baseline.parameters).value for label, choice in choices.items()
+    }
     if reversal := find_tf32_reversal({label: plans[label] for label in plans if needed[label] < math.inf}, needed):
         notes.append(
             f"With --set compute.tf32=true, {quote_label(reversal.method)} is the fastest on this link, by "
@@ -171,7 +173,9 @@ def compare_plans(
     notes += shared
     planned = {label: plans[label] for label in methods if label in plans}
     for note in dict.fromkeys(note for estimate in planned.values() for note in estimate.notes if note not in shared):
-        notes.append(f"{'; '.join(label for label, one in planned.items() if note in one.notes)}: {note}")
+        notes.append(
+            f"{'; '.join(label for label, planned_run in planned.items() if note in planned_run.notes)}: {note}"
+        )
     for label, estimate in planned.items():
         if estimate.startup is not None:
             notes.append(f"{label}: the times leave out a start-up of {len(estimate.startup.ends):,} steps.")
@@ -191,11 +195,15 @@ def compare_plans(
     )
     differences = planner.find_differences(plans, baseline)
     carried = {
-        label: _carry_over(one, plans[label], comparison.tokens, multipliers[label], label in exact)
-        for label, one in studied.items()
+        label: _carry_over(studied_scenario, plans[label], comparison.tokens, multipliers[label], label in exact)
+        for label, studied_scenario in studied.items()
         if label in plans
     }
-    assumed = {label: parts for label, one in carried.items() if (parts := _list_assumed(plans[label].scenario, one))}
+    assumed = {
+        label: parts
+        for label, carried_over in carried.items()
+        if (parts := _list_assumed(plans[label].scenario, carried_over))
+    }
     comparison = replace(comparison, carried_over=carried, assumed_traffic=assumed, caption=summarize_cluster(base))
     scenarios = {
         label: describe_training(estimate.scenario, estimate.global_batch, comparison.tokens)
@@ -216,11 +224,13 @@ def add_larger_batch(
     given: Collection[str] = (),
 ) -> RealSizeComparison:
     """Repeat a result of :func:`compare_plans` with :data:`BATCH_FACTOR` times each method's ``accumulate``."""
-    larger = {label: {**one, "accumulate": BATCH_FACTOR * one["accumulate"]} for label, one in methods.items()}
+    larger = {label: {**keys, "accumulate": BATCH_FACTOR * keys["accumulate"]} for label, keys in methods.items()}
     try:
         cluster = override(cluster, {"accumulate": BATCH_FACTOR * cluster.accumulate})
-        aliases = {label: one.method for label, one in comparison.choices.items() if label != one.method}
-        larger = {label: one for label, one in larger.items() if aliases.get(label, label) in comparison.multipliers}
+        aliases = {label: choice.method for label, choice in comparison.choices.items() if label != choice.method}
+        larger = {
+            label: scenario for label, scenario in larger.items() if aliases.get(label, label) in comparison.multipliers
+        }
         repeated = compare_plans(cluster, larger, comparison.multipliers, given, comparison.tokens, aliases)
     except InputError as error:
         return replace(comparison, notes=[*comparison.notes, f"A larger batch cannot be planned: {error}"])

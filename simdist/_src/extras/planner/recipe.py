@@ -90,7 +90,7 @@ class Recipe:
             raise InputError(
                 f"size: got {parameters!r}; expected {' to '.join(map(format_count, SIZE_RANGE))} parameters"
             )
-        model = min(_list_models(tied), key=lambda one: abs(math.log(one.size().parameters / wanted)))
+        model = min(_list_models(tied), key=lambda model: abs(math.log(model.size().parameters / wanted)))
         tokens = TOKENS_PER_PARAMETER * model.size().parameters
         batch = 2 ** math.floor(math.log2(_PAPER_BATCH * math.sqrt(tokens / _PAPER_TOKENS)))
         return cls(model, batch // model.context, _STEP_MULTIPLE * round(tokens / batch / _STEP_MULTIPLE))

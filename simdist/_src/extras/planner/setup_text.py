@@ -41,7 +41,7 @@ def summarize_cluster(scenario: Scenario) -> str:
 
 def describe_taken_buckets(plans: Mapping[str, RunEstimate]) -> str:
     """Return the numbers that ``overlap.buckets: auto`` took on the plans' own link; empty if it took none."""
-    taken = {label: text for label, one in plans.items() if (text := describe_buckets(one.bucket_summary))}
+    taken = {label: text for label, planned in plans.items() if (text := describe_buckets(planned.bucket_summary))}
     return "; ".join(f"{text} for {join_labels(labels)}" for text, labels in group_by_reason(taken).items())
 
 

@@ -111,7 +111,8 @@ def _divide_sites(sites: int, spans: Mapping[str, int]) -> dict[str, int]:
         return _divide_sites(sites, dict([*spans.items()][:-1]))
     # The outer axes come first, because losses depend most on the number of replicas.
     best = min(
-        options, key=lambda one: [abs(math.log(new / old)) for new, old in zip(one, spans.values(), strict=True)]
+        options,
+        key=lambda candidate: [abs(math.log(new / old)) for new, old in zip(candidate, spans.values(), strict=True)],
     )
     return dict(zip(spans, best, strict=True))
 

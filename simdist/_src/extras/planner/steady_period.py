@@ -253,7 +253,7 @@ class SteadyPeriodPlanner:
         settings = [
             (value, entry) for entry in self._custom for value in vars(entry.part).values() if type(value) is int
         ]
-        marks = {*_PROBED_STEPS, *(value * unit for value, one in settings for unit in (1, one.every))}
+        marks = {*_PROBED_STEPS, *(value * unit for value, entry in settings for unit in (1, entry.every))}
         limit = min(_MAX_PROBED_STEP, self._count_affordable_steps())
         rounds = self._rounds.period
         near = {mark + offset for mark in marks for offset in (0, 1, -mark % rounds, -mark % rounds + rounds)}

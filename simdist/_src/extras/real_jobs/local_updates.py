@@ -240,7 +240,9 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
     def _drop_shared(self, entries: Entries) -> Entries:
         if self._is_within_round(self._local_steps):
             return entries
-        return {x: {key: one for key, one in entry.items() if key != self._weights_key} for x, entry in entries.items()}
+        return {
+            x: {key: value for key, value in entry.items() if key != self._weights_key} for x, entry in entries.items()
+        }
 
     @property
     def _weights_key(self) -> str:
@@ -267,7 +269,8 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
         outer._load_entries(outer.param_groups, outer_entries, origin)
         own_keys = (_OUTER, _ANCHOR, _WEIGHTS, _STEPS)
         inner = {
-            x: {key: one for key, one in entry.items() if not key.startswith(own_keys)} for x, entry in saved.items()
+            x: {key: value for key, value in entry.items() if not key.startswith(own_keys)}
+            for x, entry in saved.items()
         }
         if origin is not None and origin.replicas != replicas:
             self._adopt_inner_state(inner, origin.replicas)

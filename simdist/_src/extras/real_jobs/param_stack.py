@@ -44,7 +44,11 @@ def wrap_shard(x: Tensor, like: Any) -> Tensor:
 
 def find_split_dims(x: DTensor) -> list[int]:
     """Return the dimensions of the mesh whose ranks hold different parts of ``x``."""
-    return [dim for dim, one in enumerate(x.placements) if not one.is_replicate() and x.device_mesh.size(dim) > 1]
+    return [
+        dim
+        for dim, placement in enumerate(x.placements)
+        if not placement.is_replicate() and x.device_mesh.size(dim) > 1
+    ]
 
 
 def pad_rows(x: Tensor, rows: int) -> Tensor:

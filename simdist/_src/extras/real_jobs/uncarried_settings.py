@@ -110,7 +110,7 @@ def list_uncarried_settings(scenario: Scenario, optimizer: RuleOptimizerBase, mo
     for key, value in _iter_left_out(scenario, scenario.to_dict(), ""):
         section = next(setting for setting in UNCARRIED if is_within(key, [setting]))
         changed[section] += [f"{name}={x}" for name, x in flatten_config({key: value}).items() if x is not None]
-    notes = [f"{', '.join(own) or key}: {UNCARRIED[key]}" for key, own in changed.items()]
+    notes = [f"{', '.join(names) or key}: {UNCARRIED[key]}" for key, names in changed.items()]
     found = [*_compare_with_job(scenario, optimizer), *_compare_with_fsdp(scenario, model)]
     return notes + [f"{key}={value}: {reason}" for key, value, reason in found]
 

@@ -25,12 +25,16 @@ def choose_neighbors(ladders: Collection[Sequence[LadderStep]], multipliers: Map
     trained setting, or than its ``least_multiplier``.
     """
     times = [
-        [(multipliers[one.label] * one.step_seconds, at) for at, one in enumerate(ladder) if one.label in multipliers]
+        [
+            (multipliers[step.label] * step.step_seconds, at)
+            for at, step in enumerate(ladder)
+            if step.label in multipliers
+        ]
         for ladder in ladders
     ]
     limit = (1 - MIN_SAVING) * min((seconds for by_label in times for seconds, _ in by_label), default=0.0)
     labels = []
-    for ladder, best in ((ladder, min(own)[1]) for ladder, own in zip(ladders, times, strict=True) if own):
+    for ladder, best in ((ladder, min(timed)[1]) for ladder, timed in zip(ladders, times, strict=True) if timed):
         own = multipliers[ladder[best].label]
         least = min(own, max(ladder[best].least_multiplier, min(multipliers.values())))
         for side, multiplier in (ladder[:best][::-1], least), (ladder[best + 1 :], own):
@@ -44,7 +48,9 @@ def choose_next_methods(study: StudySettings, out: Path) -> list[str]:
         return []
     ladders = [ladder for label, ladder in study.scaled_from.ladders.items() if label in study.methods]
     measured = measure_token_multipliers(compare([out])) if ladders else {}
-    expected = {label: extrapolate(one, study.scaled_from.parameters).value for label, one in measured.items()}
+    expected = {
+        label: extrapolate(multiplier, study.scaled_from.parameters).value for label, multiplier in measured.items()
+    }
     labels = choose_neighbors(ladders, expected)
     return [label for label in labels if label not in study.methods]
 

@@ -76,7 +76,7 @@ def estimate_study(
 def _run_dry(study: StudySettings, methods: Sequence[Candidate], launch: Launcher | None) -> list[tuple[float, float]]:
     """Return the result of :func:`_estimate_wall_times` for each method."""
     by_name = {f"dry run {number}": method for number, method in enumerate(methods, 1)}
-    points = [Point(name=name, changes={}, scenario=_shorten(one.scenario)) for name, one in by_name.items()]
+    points = [Point(name=name, changes={}, scenario=_shorten(point.scenario)) for name, point in by_name.items()]
     times = {}
     with locked_tempdir() as scratch:
         outcomes = (launch or make_sequential_launcher(runner.run))(points, scratch, SweepObserver())

@@ -106,7 +106,9 @@ def _parse_link_map(data: dict[str, Any]) -> LinkMap:
         label: MethodTimes([*map(_parse_patches, parts)], dict(targets), curve, paid)
         for label, (parts, targets, curve, paid) in data["map"]["methods"].items()
     }
-    values: dict[str, Any] = {name: tuple(one) if isinstance(one, list) else one for name, one in data["map"].items()}
+    values: dict[str, Any] = {
+        name: tuple(value) if isinstance(value, list) else value for name, value in data["map"].items()
+    }
     values["methods"] = methods
     return LinkMap(**values)
 
@@ -132,12 +134,15 @@ def _adapt_fields() -> Mapping[str, TypeAdapter[Any]]:
 
 def _serialize_second_size(size: RealSizeComparison) -> dict[str, Any]:
     texts = {name: adapter.dump_json((getattr(size, name),)).decode() for name, adapter in _adapt_fields().items()}
-    return {"fields": texts, "surfaces": {label: _serialize_patches(own) for label, own in size.surfaces.items()}}
+    return {
+        "fields": texts,
+        "surfaces": {label: _serialize_patches(surface) for label, surface in size.surfaces.items()},
+    }
 
 
 def _parse_second_size(data: dict[str, Any]) -> RealSizeComparison:
     values = {name: adapter.validate_json(data["fields"][name])[0] for name, adapter in _adapt_fields().items()}
-    surfaces = {label: _parse_patches(own) for label, own in data["surfaces"].items()}
+    surfaces = {label: _parse_patches(surface) for label, surface in data["surfaces"].items()}
     return RealSizeComparison(**values, surfaces=surfaces)
 
 

@@ -80,7 +80,7 @@ def expand_rungs(study: StudySettings, from_shapes: bool = False) -> list[RungSt
         is_base = [scenario.to_dict() for scenario in scenarios] == [
             original.to_dict() for original in originals.values()
         ]
-        methods = {label: {**own, **changes[label]} for label, own in study.methods.items()}
+        methods = {label: {**keys, **changes[label]} for label, keys in study.methods.items()}
         own_study = study.model_copy(update={"methods": methods, "rungs": (), "quick": {}})
         rungs.append(RungStudy(name, own_study, settings, is_base, [f"{name}: {note}" for note in notes]))
     return rungs
@@ -107,7 +107,7 @@ def _scale_methods(
     for label, scenario in originals.items():
         if not any(key in rung for key in _BATCH_KEYS):
             changes[label] |= _keep_global_batch(scenario, override(scenario, changes[label]))
-    scaled = {label: measure(override(one, changes[label])) for label, one in originals.items()}
+    scaled = {label: measure(override(original, changes[label])) for label, original in originals.items()}
     # All methods follow the baseline's parameters, so that those which saw equal tokens still do.
     baseline = next(iter(originals))
     parameters, batch, unit = scaled[baseline]

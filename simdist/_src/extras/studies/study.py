@@ -110,7 +110,7 @@ def _run_methods(
     with ExitStack() as stack:
         rungs = expand_rungs(study) if study.rungs else []
         studies = {out / RUNGS_FOLDER / rung.name: rung.study for rung in rungs} or {out: study}
-        methods = {folder: check_study(own) for folder, own in studies.items()}
+        methods = {folder: check_study(rung_study) for folder, rung_study in studies.items()}
         scenarios = [method.scenario for variants in methods.values() for method in variants]
         for note in [*(note for rung in rungs for note in rung.notes), *list_budget_notes(scenarios, study.budgets)]:
             board.print_line(note)
@@ -126,8 +126,8 @@ def _run_methods(
         claim = stack.enter_context(claim_folder(out, "study", several=True))
         # Check under the lock: another study may have written here during the dry run.
         check_removed_rungs(rungs, out)
-        for folder, own in studies.items():
-            check_existing_runs(own, methods[folder], out if folder in moved else folder)
+        for folder, rung_study in studies.items():
+            check_existing_runs(rung_study, methods[folder], out if folder in moved else folder)
         for folder in moved:
             move_plain_results(out, folder)
             board.print_line(f"The finished runs are now those of the rung {folder}")
@@ -140,15 +140,15 @@ def _run_methods(
         run_trials = stack.enter_context(tuner)
         outcomes = []
         waiting = {}
-        for index, (folder, own) in enumerate(studies.items()):
+        for index, (folder, rung_study) in enumerate(studies.items()):
             if rungs:
                 board.print_line(f"Rung {folder.name}")
                 previous = find_previous_rung(rungs[index], rungs[:index])
-                own = continue_tuning(own, folder, folder.with_name(previous.name) if previous else None)
-                methods[folder] = check_study(own)
+                rung_study = continue_tuning(rung_study, folder, folder.with_name(previous.name) if previous else None)
+                methods[folder] = check_study(rung_study)
                 with stack.enter_context(claim_folder(folder, "study", several=True)).initializing():
-                    write_text_atomically(folder / STUDY_FILE, own.to_yaml())
-            waiting[folder / "runs"] = _tune_methods(own, methods[folder], folder, run_trials, board, publish)
+                    write_text_atomically(folder / STUDY_FILE, rung_study.to_yaml())
+            waiting[folder / "runs"] = _tune_methods(rung_study, methods[folder], folder, run_trials, board, publish)
             # A single process finishes each rung first. Several train the final runs of all rungs together, and so
             # does the search for budgets, because rungs that differ in their mesh also share a target.
             is_sequential = ray_address is None and (parallel or 1) == 1 and study.budgets != "auto"

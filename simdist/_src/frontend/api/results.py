@@ -271,7 +271,7 @@ class Study(Sequence[Run]):
 
         # A folder may have been retimed since it was read.
         fresh = (read_run(run.folder) if run.folder == run._training_folder else run.record for run in self)
-        records = [replace(one, label=mark["run"]) for one, mark in zip(fresh, self._identifiers, strict=True)]
+        records = [replace(record, label=mark["run"]) for record, mark in zip(fresh, self._identifiers, strict=True)]
         targets = [target] if isinstance(target, str) or not isinstance(target, Iterable) else list(target)
         return tabulate_target_times(records, targets, self[0]._retime, self[0]._given)
 

@@ -29,7 +29,7 @@ def calibrate_command(
     result = calibrate_files(files, parse_set(changes), operation, out)
     for key, value in result.settings.items():
         print(f"{key}: {value}")
-    worst = max(result.comparisons, key=lambda one: abs(one.error))
+    worst = max(result.comparisons, key=lambda row: abs(row.error))
     print(f"\nError on the fitted measurements: median {result.median_error:.1%}, worst {worst.error:+.1%}")
     summarize = len(result.comparisons) > _MAX_ROWS and not verbose
     collectives = [point for point in result.comparisons if point.size_bytes is not None]
@@ -65,7 +65,7 @@ def _format(one: Comparison) -> list[str]:
 
 
 def _summarize(group: Sequence[Comparison]) -> list[str]:
-    largest = max(group, key=lambda one: one.size_bytes or 0)
+    largest = max(group, key=lambda row: row.size_bytes or 0)
     median = statistics.median(abs(point.error) for point in group)
     return [largest.name, str(len(group)), f"{median:.1%}", _format(largest)[-1]]
 

@@ -76,8 +76,8 @@ def measure_command(
         for label, entry in methods.items():
             for note in _list_notes(entry):
                 labels[note].append(label)
-        for note, own in labels.items():
-            print(wrap(f"note: {note}" if len(own) == len(methods) else f"note ({', '.join(own)}): {note}", "  "))
+        for note, noted in labels.items():
+            print(wrap(f"note: {note}" if len(noted) == len(methods) else f"note ({', '.join(noted)}): {note}", "  "))
     print(f"Pass --network {shlex.quote(result['file'])} to retime, report or plan, or attach it to a bug report.")
     return result
 

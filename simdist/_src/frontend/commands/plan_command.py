@@ -116,7 +116,7 @@ def plan_command(
     if out is not None and len(points) > 1:
         stored = StoredDefaults(out)
         given = {*parse_set(changes), *parse_over(over)}
-        points = {name: change_plan(one, stored.find_overrides(one, name, given)) for name, one in points.items()}
+        points = {name: change_plan(point, stored.find_overrides(point, name, given)) for name, point in points.items()}
         for note in stored.describe():
             print_notice(note)
     layouts: dict[str, dict[str, Any]] = {}
@@ -139,7 +139,7 @@ def plan_command(
     else:
         plans = _estimate_and_save(points, out, plan_point)
     labels = [estimate.scenario.label for estimate in plans.values()]
-    names = [name_model(one) if name == one.name else name for name, one in points.items()]
+    names = [name_model(point) if name == point.name else name for name, point in points.items()]
     titles = list(map(str, labels if all(labels) and len(set(labels)) == len(labels) else names))
     if out is not None:
         simulators = SimulatorCache()

@@ -139,7 +139,7 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
     best = ranking.methods[0]
     alone = ranking.one_site
     if not best.plan.memory.fits():
-        closest = min(ranking.methods, key=lambda one: rank_fit(one.fit))
+        closest = min(ranking.methods, key=lambda row: rank_fit(row.fit))
         fit = closest.fit
         needed = describe_memory(closest.plan, fit.needed, fit.available)
         lead = f"No method fits in memory. {closest.candidate.label} needs the least: {needed}."

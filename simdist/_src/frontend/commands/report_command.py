@@ -155,7 +155,7 @@ def _limit_time(comparison: Comparison, limit: float | None) -> Comparison:
         return comparison
     if not list_timed_methods(comparison):
         raise InputError(f"--time: got runs without losses or several bandwidths; {RETIME_HINT}")
-    rungs = {rung: replace(own, time_limit=limit) for rung, own in comparison.rungs.items()}
+    rungs = {rung: replace(at_rung, time_limit=limit) for rung, at_rung in comparison.rungs.items()}
     return replace(comparison, time_limit=limit, rungs=rungs)
 
 

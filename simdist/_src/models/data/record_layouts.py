@@ -101,7 +101,7 @@ class LayoutMatcher:
         found = self._locate_mapped(row, where)
         taken = {field.location[0] for field in found.values()}
         free = {key: x for key, x in row.items() if key not in taken and x is not None}
-        values = {role: one for role, one in found.items() if one.value is not None}
+        values = {role: located for role, located in found.items() if located.value is not None}
         needed = [role for role in self.mapped if role in _REQUIRED_ROLES]
         missing = [role for role in needed if role not in found]
         # A corpus may also have rows in a standard layout, for example in its validation file.
@@ -118,7 +118,7 @@ class LayoutMatcher:
             else:
                 unmapped = (role for role in layout.optional if role not in self._fields and role not in required)
                 optional = {role: RoleValue((role,), free[role]) for role in unmapped if role in free}
-                optional |= {role: one for role, one in values.items() if role not in required}
+                optional |= {role: value for role, value in values.items() if role not in required}
                 return RoleValues(required, optional, ignores_mapping)
         if missing:
             raise self.create_missing_error(missing[0], list(row), where)

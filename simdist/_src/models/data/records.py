@@ -185,7 +185,7 @@ class _RecordParser:
         for role, (_, value) in (roles.required | roles.optional).items():
             if role in mapped and role in _TEXT_ROLES:
                 _check_text_role(role, mapped[role], value, where)
-        optional = {role: one.value for role, one in roles.optional.items()}
+        optional = {role: located.value for role, located in roles.optional.items()}
         if "input" in mapped and "input" in optional:
             optional["input"] = str(optional["input"])  # otherwise, the number 0 would count as no input
         record = _parse_record([field.value for field in roles.required.values()], optional, where)
@@ -212,7 +212,9 @@ class _RecordParser:
         return notes
 
     def _track_fields(self, row: dict[str, Any], roles: RoleValues, unused_roles: Collection[str], where: str) -> None:
-        used = [one.location for role, one in (roles.required | roles.optional).items() if role not in unused_roles]
+        used = [
+            located.location for role, located in (roles.required | roles.optional).items() if role not in unused_roles
+        ]
         for key, value in row.items():
             if (key,) not in used:
                 self._unused.update(_iter_unused(value, used, (key,)))

@@ -60,7 +60,7 @@ class SplitModule:
         self._unreached = {param.name for unit in task.units for param in unit.params if not param.reached}
         self._stand_ins = UnitStandIns()
         self._latest: _Graph | None = None
-        self.stages = [ModuleStage(own, partial(self._run, index)) for index, own in enumerate(contents)]
+        self.stages = [ModuleStage(content, partial(self._run, index)) for index, content in enumerate(contents)]
 
     def _run(self, index: int, params: Params, buffers: Params, inputs: Tensors, micro: MicroBatch) -> StagePass:
         graph = self._latest = self._forward(index, params, buffers, inputs, micro)

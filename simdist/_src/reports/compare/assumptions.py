@@ -43,11 +43,11 @@ def split_request(runs: Sequence[Run], folders: Sequence[Path]) -> list[list[Pat
     """
     points: dict[int, list[Path]] = {}
     changing = set()
-    for run, own in _assign_folders(runs, folders).items():
-        keys = [key_without_bandwidth(read_retiming_conditions(folder)) for folder in own]
+    for run, run_folders in _assign_folders(runs, folders).items():
+        keys = [key_without_bandwidth(read_retiming_conditions(folder)) for folder in run_folders]
         # The runs' settings may differ, but each has the points of the grid in the same order.
         order = [*dict.fromkeys(keys)]
-        for key, folder in zip(keys, own, strict=True):
+        for key, folder in zip(keys, run_folders, strict=True):
             points.setdefault(order.index(key), []).append(folder)
         changing |= {at for at, key in enumerate(order) if key != key_without_bandwidth(run.conditions)}
     return [points[at] for at in sorted(points, key=changing.__contains__)]
@@ -91,7 +91,7 @@ def _adopt_retiming(run: Run, folders: Sequence[Path]) -> Run:
     """Return the run with the results in the one of ``folders`` whose bandwidth is nearest to its own."""
     conditions = {folder: read_retiming_conditions(folder) for folder in folders}
     own_rate = run.bandwidth or 1.0
-    folder = min(folders, key=lambda one: abs(math.log((get_bandwidth(conditions[one]) or 1.0) / own_rate)))
+    folder = min(folders, key=lambda candidate: abs(math.log((get_bandwidth(conditions[candidate]) or 1.0) / own_rate)))
     if key_without_bandwidth(conditions[folder]) == key_without_bandwidth(run.conditions):
         return run
     retimed = read_retimed_run(run, folder)
@@ -186,7 +186,7 @@ def list_timing_differences(runs: Mapping[str, Run]) -> dict[str, dict[str, str]
     # Methods need different numbers of connections per transfer to have the same total, which is checked instead.
     subjects = {*find_subjects([*runs.values()]), CONNECTIONS_KEY}
     values = {
-        key: {label: format_value(one[key]) if key in one else "unset" for label, one in settings.items()}
+        key: {label: format_value(flat[key]) if key in flat else "unset" for label, flat in settings.items()}
         for key in _find_differing_keys([*settings.values()])
         if key not in subjects
     }

@@ -59,10 +59,10 @@ def build_target_map(comparison: Comparison, targets: Column | None = None) -> T
     rates = np.geomspace(common[0], common[-1], NUM_BANDWIDTHS)
     winners = np.full((len(targets), len(rates)), "", dtype=object)
     undecided = np.zeros(winners.shape, dtype=bool)
-    for row, own in enumerate(comparison.vary_target(targets.tolist())):
-        if own.race.curves:
-            ranking = own.race.rank(rates)
-            names = [ONE_SITE if label in own.race.one_site else label for label in ranking.names]
+    for row, at_target in enumerate(comparison.vary_target(targets.tolist())):
+        if at_target.race.curves:
+            ranking = at_target.race.rank(rates)
+            names = [ONE_SITE if label in at_target.race.one_site else label for label in ranking.names]
             winners[row] = [names[index] if index != TIE else "" for index in ranking.winner]
             undecided[row] = ranking.is_undecided.any(axis=0)
     return TargetMap(rates, targets, winners, undecided)

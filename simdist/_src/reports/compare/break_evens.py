@@ -31,5 +31,6 @@ def find_break_evens(race: Race, reference: str | None) -> list[Crossover]:
     """Return the crossovers below which methods beat ``reference``, the highest first."""
     found = [crossover for duel in list_duels(race, reference) for crossover in duel.crossovers[-1:]]
     return sorted(
-        (crossover for crossover in found if crossover.above == reference and crossover.low), key=lambda one: -one.rate
+        (crossover for crossover in found if crossover.above == reference and crossover.low),
+        key=lambda crossover: -crossover.rate,
     )

@@ -247,7 +247,9 @@ class Comparison:
             rated = [method.label for method in self.shown if not method.lacks_loss(self.target.kind)]
             least = {label: dict(zip(rates, np.exp(self.least_log_times[label]), strict=True)) for label in rated}
             reaching = {label: self.time_curves[label] or least[label] for label in self.reaching}
-            bounds = {label: one for label, one in least.items() if label not in reaching and one[rates[0]] < math.inf}
+            bounds = {
+                label: curve for label, curve in least.items() if label not in reaching and curve[rates[0]] < math.inf
+            }
             race = Race(rates, {**self.one_site_curve, **reaching}, self.uncertainty, bounds, [*self.one_site_curve])
         else:
             return Race(rates, {})
@@ -391,13 +393,13 @@ class Comparison:
     def mean_log_times(self) -> dict[str, Column]:
         """The means of :attr:`network_log_times` over seeds; infinite if a seed misses the target."""
         row = self.data.losses.index(self.target.loss)
-        return {label: one.mean[row] for label, one in self.data.readings.items()}
+        return {label: reading.mean[row] for label, reading in self.data.readings.items()}
 
     @cached_property
     def least_log_times(self) -> dict[str, Column]:
         """Like :attr:`mean_log_times`, but a seed that misses the target counts with its whole run."""
         row = self.data.losses.index(self.target.loss)
-        return {label: one.least[row] for label, one in self.data.readings.items()}
+        return {label: reading.least[row] for label, reading in self.data.readings.items()}
 
     @cached_property
     def one_site_log_times(self) -> list[float]:
@@ -495,8 +497,8 @@ def _compare_sizes(sizes: MethodsByWorkers, races: Sequence[Comparison]) -> dict
     if not target.by_hand:  # the highest final loss, so that no line has a gap
         target = choose_target([run for method in everywhere for run in method.runs])
     sources = {method.runs[0]: (race, method.label) for race in races for method in race.methods}
-    probes = {run: own for race in races for run, own in race.timings.probes.items()}
-    link_use = {path: own for race in races for path, own in race.link_use.items()}
+    probes = {run: probe for race in races for run, probe in race.timings.probes.items()}
+    link_use = {path: use for race in races for path, use in race.link_use.items()}
     compared = {}
     for workers, methods in sizes.items():
         runs = [run for method in methods for run in method.runs]

@@ -87,12 +87,12 @@ def measure_uncertainty_at_size(
         smaller: those of a smaller model. Methods that have drifted apart since then, faster than published ones do,
             keep that larger error.
     """
-    readings = {method: _read(extrapolate(one, parameters)) for method, one in multipliers.items()}
+    readings = {method: _read(extrapolate(multiplier, parameters)) for method, multiplier in multipliers.items()}
     noise = measure_uncertainty(readings, confidence=COVERAGE)
     baseline = next(multiplier for multiplier in multipliers.values() if multiplier.is_baseline)
     if baseline.parameters in (None, parameters):
         return noise
-    measured = {method: one if one.parameters else baseline for method, one in multipliers.items()}
+    measured = {method: multiplier if multiplier.parameters else baseline for method, multiplier in multipliers.items()}
     variances = np.zeros_like(noise.half_widths)
     for first, second in combinations(measured, 2):
         if readings[first].training == readings[second].training:  # they are one method, at any size

@@ -116,7 +116,10 @@ def _interpolate_steps(by_rate: Mapping[float, StepColumns], rate: float) -> Ste
     """Return a run's columns at a bandwidth, with times that are linear in 1 / bandwidth between simulated ones."""
     first = by_rate[min(by_rate)]
     names = first.keys() & {"simulated_seconds", UNSENT_SECONDS}
-    times = {name: interpolate_columns({known: one[name] for known, one in by_rate.items()}, rate) for name in names}
+    times = {
+        name: interpolate_columns({known: step_columns[name] for known, step_columns in by_rate.items()}, rate)
+        for name in names
+    }
     return {**first, **times}
 
 

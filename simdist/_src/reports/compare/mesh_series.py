@@ -51,7 +51,9 @@ def _find_mesh_keys(meshes: Sequence[object], settings: Sequence[Mapping[str, An
     """Return the keys that have a single value on each mesh."""
     pairs = [*zip(meshes, settings, strict=True)]
     keys = {key for config in settings for key in config}
-    return {key for key in keys if len({(mesh, canonical_json(one.get(key))) for mesh, one in pairs}) == len({*meshes})}
+    return {
+        key for key in keys if len({(mesh, canonical_json(flat.get(key))) for mesh, flat in pairs}) == len({*meshes})
+    }
 
 
 def _group_rungs(methods: Mapping[Rung | None, Sequence[Method]]) -> dict[str, list[Method]]:
@@ -59,9 +61,9 @@ def _group_rungs(methods: Mapping[Rung | None, Sequence[Method]]) -> dict[str, l
     positions = [rung.position if rung else {} for rung in methods]
     paired = _find_mesh_keys([frozenset(map(_get_shape, runs)) for runs in methods.values()], positions)
     families: dict[str, list[Method]] = {}
-    for position, own in zip(positions, methods.values(), strict=True):
+    for position, members in zip(positions, methods.values(), strict=True):
         title = format_position({key: value for key, value in position.items() if key not in paired})
-        families.setdefault(title, []).extend(own)
+        families.setdefault(title, []).extend(members)
     return families
 
 
@@ -110,13 +112,13 @@ def _split_by_axis(methods: Sequence[Method]) -> dict[str, Sequence[Method]]:
             candidates.setdefault(", ".join(fixed), []).append(shape)
     series = {}
     remaining = shapes
-    for title, own in sorted(candidates.items(), key=lambda item: -len(item[1])):
-        if len(own) > 1 and _is_growing(own) and {*own} & {*remaining}:
-            series[title] = own
-            remaining = [shape for shape in remaining if shape not in own]
+    for title, meshes in sorted(candidates.items(), key=lambda item: -len(item[1])):
+        if len(meshes) > 1 and _is_growing(meshes) and {*meshes} & {*remaining}:
+            series[title] = meshes
+            remaining = [shape for shape in remaining if shape not in meshes]
     if len({shape.workers for shape in remaining}) == len(remaining):
         series["other meshes" if series else ""] = remaining
-    return {title: [method for method in methods if _get_shape(method) in own] for title, own in series.items()}
+    return {title: [method for method in methods if _get_shape(method) in shapes] for title, shapes in series.items()}
 
 
 def _format_axis(axis: str, size: int) -> str:

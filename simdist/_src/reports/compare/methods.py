@@ -230,7 +230,9 @@ def _build_setting(members: Sequence[tuple[RunIdentity, Run]], kind: LossKind) -
 def _sort_settings(settings: Sequence[HyperparameterSetting]) -> tuple[HyperparameterSetting, ...]:
     """Sort settings by mean final loss; those with fewer seeds come last because their means are noisier."""
     max_seeds = max(len(setting.losses) for setting in settings)
-    ordered = sorted(settings, key=lambda one: (len(one.losses) < max_seeds or math.isinf(one.loss), one.loss))
+    ordered = sorted(
+        settings, key=lambda setting: (len(setting.losses) < max_seeds or math.isinf(setting.loss), setting.loss)
+    )
     return tuple(ordered)
 
 

@@ -91,7 +91,7 @@ def find_reference(
         curves: the times across sites of the methods that reach the target.
     """
     times = average_one_site(methods, alone, np.array([target.loss]), target.curve)
-    seconds = {label: float(one[0]) for label, one in times.items() if np.isfinite(one[0])}
+    seconds = {label: float(averaged[0]) for label, averaged in times.items() if np.isfinite(averaged[0])}
     if not seconds:
         return None
     best = min(seconds, key=seconds.__getitem__)

@@ -103,7 +103,7 @@ class RealSizeComparison:
     @cached_property
     def changed_methods(self) -> dict[str, str]:
         """Method -> what makes its plan another method than the measured one, so that it is never called the winner."""
-        changes = {method: one.describe_changes() for method, one in self.carried_over.items()}
+        changes = {method: carried.describe_changes() for method, carried in self.carried_over.items()}
         # Dense embeddings can hide a fixed rank from the ratio of all bytes.
         for method, settings in self.fixed_settings.items():
             changes.setdefault(method, []).append(f"{', '.join(settings)} is no fraction, so it compresses more")
@@ -117,7 +117,7 @@ class RealSizeComparison:
     @property
     def batch_text(self) -> str:
         """The smallest global batch on all sites, with its unit."""
-        choice = min(self.choices.values(), key=lambda one: (one.is_one_site, one.global_batch))
+        choice = min(self.choices.values(), key=lambda choice: (choice.is_one_site, choice.global_batch))
         return f"{format_count(choice.global_batch)} {self.unit} per step"
 
     @property
@@ -134,7 +134,7 @@ class RealSizeComparison:
     @property
     def baseline(self) -> str:
         """The method to which the multipliers refer."""
-        return next(method for method, one in self.multipliers.items() if one.is_baseline)
+        return next(method for method, multiplier in self.multipliers.items() if multiplier.is_baseline)
 
     @property
     def measured_parameters(self) -> int | None:
@@ -144,7 +144,7 @@ class RealSizeComparison:
     @cached_property
     def expected(self) -> dict[str, TokenMultiplier]:
         """By method, the multipliers at this size."""
-        return {method: extrapolate(one, self.parameters) for method, one in self.multipliers.items()}
+        return {method: extrapolate(multiplier, self.parameters) for method, multiplier in self.multipliers.items()}
 
     def get_multiplier(self, label: str) -> TokenMultiplier:
         """Return the multiplier of a choice at this size. One site shares that of its method."""
@@ -257,7 +257,7 @@ class RealSizeComparison:
     def condition_notes(self) -> list[str]:
         """The sentences that precede the verdict: unequal conditions, layouts, and changed methods."""
         notes = [difference.describe("--set") for difference in self.differences]
-        layouts = {method: text for method, one in self.carried_over.items() if (text := one.describe_layout())}
+        layouts = {method: text for method, carried in self.carried_over.items() if (text := carried.describe_layout())}
         notes += [f"For {join_labels(methods, limit=4)}, {text}." for text, methods in group_by_reason(layouts).items()]
         for change, methods in group_by_reason(self.changed_methods).items():
             notes.append(f"The plan is not what was measured, so {join_labels(methods)} cannot be a winner: {change}.")
@@ -359,8 +359,8 @@ class RealSizeComparison:
             "changed_methods": self.changed_methods,
             "omissions": [*self.omissions],
             "carried_over": {
-                method: {"study": one.study._asdict(), "plan": one.plan._asdict()}
-                for method, one in self.carried_over.items()
+                method: {"study": carried.study._asdict(), "plan": carried.plan._asdict()}
+                for method, carried in self.carried_over.items()
             },
             "larger_batch": self.larger_batch and self.larger_batch._export_ranges(),
             "fastest": [export_range(span, self._measure_margin(span)) for span in self.ranges],

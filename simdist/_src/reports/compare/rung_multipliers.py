@@ -18,9 +18,9 @@ def measure_rung_multipliers(comparison: Comparison) -> RungMultipliers:
     """Return the multipliers of each rung by method; none where they cannot be measured against the same baseline."""
     baseline = get_baseline(comparison).label
     multipliers: RungMultipliers = {}
-    for rung, own in comparison.rungs.items():
+    for rung, at_rung in comparison.rungs.items():
         try:
-            multipliers[rung] = measure_token_multipliers(own) if get_baseline(own).label == baseline else {}
+            multipliers[rung] = measure_token_multipliers(at_rung) if get_baseline(at_rung).label == baseline else {}
         except InputError:  # the rung's conclusion says why it has no target
             multipliers[rung] = {}
     return multipliers

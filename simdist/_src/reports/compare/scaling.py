@@ -44,8 +44,8 @@ class ScalingSeries:
     def lines(self) -> dict[str, dict[int, Method]]:
         """Label -> number of workers -> method."""
         lines: dict[str, dict[int, Method]] = {}
-        for workers, own in self.sizes.items():
-            for method in own.shown:
+        for workers, sized in self.sizes.items():
+            for method in sized.shown:
                 lines.setdefault(method.label, {})[workers] = method
         return lines
 
@@ -69,7 +69,9 @@ class ScalingSeries:
         if self.target.exists:
             return read_target_costs(method, self.target, lambda run: read_paid_seconds(steps[run], self.target.curve))
         seconds = {run.seed: mean_step_seconds(run, steps[run]) for run in method.runs}
-        return Readings({seed: math.log(one) if one else -math.inf for seed, one in seconds.items()}, None)
+        return Readings(
+            {seed: math.log(duration) if duration else -math.inf for seed, duration in seconds.items()}, None
+        )
 
     def measure_log_seconds(self, label: str, workers: int, rate: float | None) -> list[float]:
         """Return each seed's value of :meth:`read_seconds`, which is infinite if it misses the target."""
@@ -81,7 +83,7 @@ class ScalingSeries:
 
         The kinds are ``total``, and ``slow-link`` if that is known on all sizes.
         """
-        sent = {workers: own.data.traffic for workers, own in self.sizes.items()}
+        sent = {workers: sized.data.traffic for workers, sized in self.sizes.items()}
         kinds = [kind for kind in ("total", "slow-link") if all(kind in kinds for kinds in sent.values())]
         return {
             kind: {label: {at: sent[at][kind][label] / at for at in line} for label, line in self.lines.items()}
@@ -91,12 +93,12 @@ class ScalingSeries:
     @cached_property
     def winners(self) -> dict[int, list[FastestRange]]:
         """The fastest methods by bandwidth on each number of workers, without one site alone."""
-        return {workers: list_winners(own, with_one_site=False) for workers, own in self.sizes.items()}
+        return {workers: list_winners(sized, with_one_site=False) for workers, sized in self.sizes.items()}
 
     @cached_property
     def one_site(self) -> dict[int, FastestRange]:
         """The range in which one site alone beats all methods, for each number of workers that has one."""
-        firsts = {workers: fastest for workers, own in self.sizes.items() for fastest in list_winners(own)[:1]}
+        firsts = {workers: fastest for workers, sized in self.sizes.items() for fastest in list_winners(sized)[:1]}
         return {workers: fastest for workers, fastest in firsts.items() if fastest.is_one_site}
 
     def describe_mesh(self, workers: int) -> str:

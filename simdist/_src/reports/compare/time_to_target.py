@@ -37,7 +37,9 @@ def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
         **({"target_metric": target.metric.column, "target_value": target.value} if target.metric else {}),
         "target_kind": target.kind,
         "target_rule": target.rule,
-        "seconds_to_target": {label: {f"{rate:.0f}": s for rate, s in one.items()} for label, one in seconds.items()},
+        "seconds_to_target": {
+            label: {f"{rate:.0f}": s for rate, s in by_rate.items()} for label, by_rate in seconds.items()
+        },
         "bytes_to_target_per_worker": {
             method.label: average(
                 method.label, [bytes_to_loss(run.steps, target.loss, target.curve) for run in method.runs]
@@ -58,7 +60,11 @@ def write_time_to_target(comparison: Comparison, folder: Path) -> None:
     data = measure_time_to_target(comparison)
     (folder / "time_to_target.json").write_text(json.dumps(data, indent=2) + "\n", encoding="utf-8")
     goal = comparison.target.goal
-    rows = [[label, int(rate), s, goal] for label, one in data["seconds_to_target"].items() for rate, s in one.items()]
+    rows = [
+        [label, int(rate), s, goal]
+        for label, by_rate in data["seconds_to_target"].items()
+        for rate, s in by_rate.items()
+    ]
     header = ["run", "bandwidth_bit_per_second", "simulated_seconds_to_target", "target"]
     write_csv(folder / "time_to_target.csv", header, rows)
 

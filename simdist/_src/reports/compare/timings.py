@@ -68,7 +68,7 @@ class Timings:
     def build_time_curve(self, method: Method, target: Target, logs: Column) -> TimeCurve:
         """Return a method's mean time to a target, from its mean ``logs`` at the common bandwidths and its probes."""
         probed = self.probe_log_seconds(method, np.array([target.loss]), target.curve)
-        points = [*zip(self.common, logs, strict=False), *((rate, one.mean()) for rate, one in probed.items())]
+        points = [*zip(self.common, logs, strict=False), *((rate, probe.mean()) for rate, probe in probed.items())]
         return {rate: float(np.exp(log)) for rate, log in sorted(points)}
 
 
@@ -153,7 +153,7 @@ def list_bandwidths(run: Run) -> dict[float, StepColumns]:
     """Return a run's columns at its own bandwidth and at those of :func:`list_retimings`, ascending."""
     if run.bandwidth is None:
         return {}
-    retimed = {rate: one.steps for rate, one in list_retimings(run).items()}
+    retimed = {rate: retiming.steps for rate, retiming in list_retimings(run).items()}
     return dict(sorted({**retimed, run.bandwidth: run.steps}.items()))
 
 

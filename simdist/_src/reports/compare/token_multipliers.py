@@ -48,7 +48,10 @@ def measure_token_multipliers(comparison: Comparison) -> dict[str, TokenMultipli
     multipliers[baseline.label] = TokenMultiplier(1.0, by_seed, _get_source(baseline), is_baseline=True)
     parameters = baseline.runs[0].summary.get("parameters") or None
     kinds = {method.label: MethodKind.read(method.runs[0].scenario) for method in (*comparison.shown, baseline)}
-    return {label: replace(one, parameters=parameters, kind=kinds[label]) for label, one in multipliers.items()}
+    return {
+        label: replace(multiplier, parameters=parameters, kind=kinds[label])
+        for label, multiplier in multipliers.items()
+    }
 
 
 def get_baseline(comparison: Comparison) -> Method:

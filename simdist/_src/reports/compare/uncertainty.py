@@ -56,7 +56,9 @@ class Readings:
     def bounds(self) -> Column:
         """The values in the order of the seeds, with the limit in place of a miss: [seeds, ...]."""
         limits = self.limits or self.by_seed
-        return np.array([np.where(one < math.inf, one, limits[seed]) for seed, one in sorted(self.by_seed.items())])
+        return np.array(
+            [np.where(value < math.inf, value, limits[seed]) for seed, value in sorted(self.by_seed.items())]
+        )
 
     @cached_property
     def least(self) -> Column:
@@ -142,14 +144,14 @@ def _measure_spread(by_seed: Column, usual: float, confidence: float) -> Column:
 
 def decide_readings(readings: Mapping[str, Readings]) -> Ranking:
     """Decide between methods whose readings are logarithms of single costs."""
-    means = {label: one.mean for label, one in readings.items()}
-    return decide(means, measure_uncertainty(readings), {label: one.least for label, one in readings.items()})
+    means = {label: reading.mean for label, reading in readings.items()}
+    return decide(means, measure_uncertainty(readings), {label: reading.least for label, reading in readings.items()})
 
 
 def decide_losses(losses: Mapping[str, Mapping[int, float]]) -> Ranking:
     """Decide between methods by their final losses, given label -> seed -> loss, which is infinite if it diverged."""
     readings = {label: Readings(by_seed, tuple(by_seed.items())) for label, by_seed in losses.items()}
-    means = {label: float(one.mean) for label, one in readings.items()}
+    means = {label: float(reading.mean) for label, reading in readings.items()}
     scale = abs(min(filter(math.isfinite, means.values()), default=0.0))
     return decide(means, measure_uncertainty(readings, USUAL_LOSS_DIFFERENCE * scale), resolution=0.0)
 

@@ -103,7 +103,7 @@ def describe_memory_shortages(runs: Sequence[Run]) -> list[str]:
 def describe_training_notes(runs: Sequence[Run]) -> list[str]:
     """Return the notes that were printed before the runs trained, as far as they concern a comparison."""
     notes = [[note for note in _read_notes(run) if _concerns_comparison(run, note)] for run in runs]
-    shown = drop_shared_notes([(run.scenario, own) for run, own in zip(runs, notes, strict=True)])
+    shown = drop_shared_notes([(run.scenario, run_notes) for run, run_notes in zip(runs, notes, strict=True)])
     return _attribute_notes(dict(zip(runs, shown, strict=True)))
 
 

@@ -126,7 +126,7 @@ def write_footnote(drawn: ReportFigure, comparison: Comparison) -> str:
         all_series = list_scaling_series(comparison)
         parts = [comparison.origin, *map(summarize_size_differences, all_series)]
         sizes = [size for series in all_series for size in series.sizes.values()]
-        parts.append(summarize(max(reversed(sizes), key=lambda own: len(own.data.differences))))
+        parts.append(summarize(max(reversed(sizes), key=lambda compared: len(compared.data.differences))))
     else:
         parts = [comparison.rung.label if comparison.rung else "", comparison.origin, summarize(comparison)]
         parts.append(drawn.selection)

@@ -27,7 +27,7 @@ def select_drawn(comparison: Comparison) -> Comparison:
             labels.add(comparison.one_site.method)
         gaps = _measure_gaps(comparison)
         others = [method for method in comparison.shown if method.label not in labels]
-        others.sort(key=lambda one: (gaps.get(one.label, math.inf), one.settings[0].loss))
+        others.sort(key=lambda method: (gaps.get(method.label, math.inf), method.settings[0].loss))
         labels.update(method.label for method in others[: max(0, MAX_SHOWN_METHODS - len(labels))])
         _drawn[comparison] = replace(
             comparison, shown=[method for method in comparison.shown if method.label in labels]
@@ -48,4 +48,4 @@ def _measure_gaps(comparison: Comparison) -> dict[str, float]:
         return {}
     logs = {label: comparison.mean_log_times[label] for label in comparison.reaching}
     best = [min(column) for column in zip(*logs.values(), strict=True)]
-    return {label: float((own - best).min()) for label, own in logs.items()}
+    return {label: float((log_times - best).min()) for label, log_times in logs.items()}

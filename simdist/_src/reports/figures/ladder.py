@@ -74,12 +74,14 @@ def _draw_method(axes: Axes, multipliers: Sequence[TokenMultiplier | None], offs
         [math.nan if not multiplier or multiplier.bound else multiplier.value for multiplier in multipliers],
         **style.keywords(),
     )
-    for place, one in zip(places, multipliers, strict=True):
-        if one and one.limit:
-            direction: Any = {"lolims" if one.bound == "lower" else "uplims": True}
-            axes.errorbar(place, one.limit, yerr=0.04 * one.limit, **direction, **style.keywords(linestyle="-"))
-        elif one and not one.is_baseline:
-            seeds = [*one.by_seed.values()]
+    for place, measured in zip(places, multipliers, strict=True):
+        if measured and measured.limit:
+            direction: Any = {"lolims" if measured.bound == "lower" else "uplims": True}
+            axes.errorbar(
+                place, measured.limit, yerr=0.04 * measured.limit, **direction, **style.keywords(linestyle="-")
+            )
+        elif measured and not measured.is_baseline:
+            seeds = [*measured.by_seed.values()]
             axes.plot([place] * len(seeds), seeds, ".", markersize=4, color=style.color, alpha=0.6)
 
 

@@ -117,7 +117,9 @@ def plot_loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
             lines[f"{method.label} (baseline)" if method.label in lines else method.label] = {"": method}
     styles = assign_styles(replace(comparison, shown=comparison.methods))
     entries = []
-    drawn = {name: {text: one for text, one in lines[name].items() if has_loss_and_traffic(one)} for name in lines}
+    drawn = {
+        name: {text: method for text, method in lines[name].items() if has_loss_and_traffic(method)} for name in lines
+    }
     lines = {name: line for name, line in drawn.items() if line}
     methods = [method for line in lines.values() for method in line.values()]
     shares = slow_link_shares([run for method in methods for run in method.averaged_runs])

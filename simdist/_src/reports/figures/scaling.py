@@ -143,8 +143,8 @@ def _plot_times(all_series: Sequence[ScalingSeries], styles: Mapping[str, LineSt
         scale, unit = choose_run_time_unit(
             np.nanmin([mean for by_method in times[-1].values() for mean in by_method[0]])
         )
-        for axes, (name, rate), own in zip(row, shown, times, strict=True):
-            for label, (means, _, _) in own.items():
+        for axes, (name, rate), rate_times in zip(row, shown, times, strict=True):
+            for label, (means, _, _) in rate_times.items():
                 axes.plot([*series.lines[label]], means / scale, label=label, **styles[label].keywords())
                 for workers, mean in zip(series.lines[label], means / scale, strict=True):
                     if label in series.sizes[workers].upper_bounds:
@@ -152,8 +152,8 @@ def _plot_times(all_series: Sequence[ScalingSeries], styles: Mapping[str, LineSt
                         axes.annotate("", (workers, mean), (0, -18), textcoords="offset points", arrowprops=arrow)
             axes.set_yscale("log")
             axes.set_ylim(axes.get_ylim())  # the wide intervals of two seeds would flatten the lines
-            for label, (_, lows, highs) in own.items():
-                band: Any = {"color": styles[label].color, "alpha": band_opacity(len(own)), "linewidth": 0}
+            for label, (_, lows, highs) in rate_times.items():
+                band: Any = {"color": styles[label].color, "alpha": band_opacity(len(rate_times)), "linewidth": 0}
                 axes.fill_between([*series.lines[label]], lows / scale, highs / scale, **band)
             set_log_ticks(axes.yaxis, *axes.get_ylim(), plain_number, most=7)
             _label_panel(axes, series, name if rate else "", len(row))

@@ -49,7 +49,9 @@ def find_sweep(methods: Sequence[Method], suffixes: tuple[str, ...] = ("",)) -> 
     # A user's label names either a whole series ("Dion") or one point of it ("Dion r=8").
     sweeps = [_group(methods, key, by_label) for key in keys for by_label in (True, False)]
     return max(
-        (sweep for sweep in sweeps if sweep.series), key=lambda one: (len(one.methods), len(one.values)), default=None
+        (sweep for sweep in sweeps if sweep.series),
+        key=lambda found: (len(found.methods), len(found.values)),
+        default=None,
     )
 
 

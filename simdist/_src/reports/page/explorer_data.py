@@ -67,7 +67,7 @@ def build_explorer_data(comparison: Comparison) -> dict[str, Any]:
     limits = _list_limits(comparison)
     return {
         "rates": comparison.timings.common,
-        "styles": {label: _describe_style(one) for label, one in styles.items()},
+        "styles": {label: _describe_style(style) for label, style in styles.items()},
         "baseline": (comparison.baseline or comparison.shown[0]).label,
         "ranges": {"resolution": RESOLUTION, "maxInterval": MAX_INTERVAL, "minWin": MIN_WIN, "most": MAX_RANGES},
         "curves": _curves(comparison, styles, limits),

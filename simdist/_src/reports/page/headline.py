@@ -156,9 +156,9 @@ def state_conclusion(
         return "\n".join([*state_scaling_conclusions(comparison), rest])
     if comparison.rungs:
         lines = [describe_order(comparison)]
-        for rung, own in comparison.rungs.items():
+        for rung, at_rung in comparison.rungs.items():
             text = state_conclusion(
-                replace(own, source=comparison.source, shared=own.data), with_details, (), width - 2
+                replace(at_rung, source=comparison.source, shared=at_rung.data), with_details, (), width - 2
             )
             lines += [f"At {rung.label}:", textwrap.indent(text, "  ")]
         return "\n".join(lines)
@@ -283,7 +283,7 @@ def _build_time_cells(comparison: Comparison, at: int, place: str) -> list[Cell]
     """Return the times to the target on one of ``data.panel_networks``, with that of one site alone last."""
     network = [name for name, _ in comparison.data.timed_networks].index(place)
     logs = {label: [logs[at] for logs in by_seed.values()] for label, by_seed in comparison.log_times.items()}
-    seconds = {label: math.exp(sum(own) / len(own)) for label, own in logs.items()}
+    seconds = {label: math.exp(sum(by_seed) / len(by_seed)) for label, by_seed in logs.items()}
     bounds = {label: float(miss.seconds[network]) for label, miss in find_near_misses(comparison).items()}
     alone = [comparison.one_site.seconds] if comparison.one_site else []
     cells = _build_cells([*(seconds | bounds).values(), *alone], TIME_SCALES)
@@ -419,7 +419,9 @@ def _describe_losses(comparison: Comparison) -> str:
     if verdict is None:
         has_diverged = any(run.diverged for run in comparison.shown_runs)
         return "Training diverged" if has_diverged else "No final loss was recorded"
-    cells = {label: mean_cell(mean_interval([*one.values()])) for label, one in comparison.data.final_losses.items()}
+    cells = {
+        label: mean_cell(mean_interval([*by_seed.values()])) for label, by_seed in comparison.data.final_losses.items()
+    }
     best = verdict.leaders[0]
     value = cells[best].text
     if len(comparison.shown) == 1:

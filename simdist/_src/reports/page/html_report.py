@@ -132,8 +132,8 @@ def write_report(
         InputError: if the folder cannot be written. An earlier report is then unchanged.
     """
     files: dict[Path, bytes] = {}
-    for rung, own in [*comparison.rungs.items()][:-1]:
-        files |= _build_files(own, choose_rung_folder(folder, rung.name), None, figure_width)
+    for rung, at_rung in [*comparison.rungs.items()][:-1]:
+        files |= _build_files(at_rung, choose_rung_folder(folder, rung.name), None, figure_width)
         gc.collect()  # its figures
     return replace_report(folder, files | _build_files(comparison, folder, used, figure_width), exports)
 
@@ -198,7 +198,9 @@ def build_exported_tables(comparison: Comparison, used: UtilizationTable | None 
     """
     if comparison.rungs:
         own_used = {comparison.rung: used}
-        by_rung = {rung: build_exported_tables(own, own_used.get(rung)) for rung, own in comparison.rungs.items()}
+        by_rung = {
+            rung: build_exported_tables(at_rung, own_used.get(rung)) for rung, at_rung in comparison.rungs.items()
+        }
         return [*_build_scaling_tables(comparison), build_ladder_table(comparison), *stack_tables(by_rung)]
     tables = build_tables(comparison, used)
     shared = [
@@ -222,12 +224,12 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
         "experiment": describe_experiment(comparison),
         "conclusion": state_conclusion(comparison),
         "unequal_conditions": export_by_rung(
-            comparison, lambda own: [difference.to_dict() for difference in own.data.differences]
+            comparison, lambda compared: [difference.to_dict() for difference in compared.data.differences]
         ),
         "fastest": export_by_rung(comparison, _export_ranges),
         "crossovers": export_by_rung(comparison, _export_crossovers),
         "coverage": comparison.uncertainty.coverage,
-        **({"rungs": {rung.label: build_report_data(own) for rung, own in rungs.items()}} if rungs else {}),
+        **({"rungs": {rung.label: build_report_data(at_rung) for rung, at_rung in rungs.items()}} if rungs else {}),
         "alternatives": [_export_alternative(comparison, alternative) for alternative in comparison.alternatives],
         "bottleneck": {
             label: {name: limit.to_dict() for name, limit in by_network.items()}

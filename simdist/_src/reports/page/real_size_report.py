@@ -60,8 +60,8 @@ def build_real_size_table(comparison: RealSizeComparison) -> Table:
         interval = "–" if low == high else f"from {low:.2f}" if math.isinf(high) else f"{low:.2f} to {high:.2f}"
         sign = {"lower": ">", "upper": "≤", None: ""}[multiplier.bound]
         times = [
-            Cell(sign + text.strip(), None if sign else one, exported=sign + format_short(one))
-            for text, one in zip(texts, days[label], strict=True)
+            Cell(sign + text.strip(), None if sign else value, exported=sign + format_short(value))
+            for text, value in zip(texts, days[label], strict=True)
         ]
         sent = build_quantity_cell(choice.slow_link_bytes, SIZE_SCALES)
         rows.append([label, _build_multiplier_cell(multiplier), Cell(interval), sent, *times])

@@ -99,7 +99,7 @@ def _describe_conditions(series: ScalingSeries) -> Iterator[str]:
         )
     if keys := _list_other_changes(series):
         yield f"The sizes also differ in {join_words(keys, limit=4)}."
-    unequal = {workers: summarize_differences(own.data.differences) for workers, own in series.sizes.items()}
+    unequal = {workers: summarize_differences(sized.data.differences) for workers, sized in series.sizes.items()}
     for text in filter(None, dict.fromkeys(unequal.values())):
         yield f"On {_count_workers(at for at in unequal if unequal[at] == text)}, the methods are {text}."
 
@@ -162,12 +162,12 @@ def _describe_best_sizes(series: ScalingSeries) -> Iterator[str]:
         rate = series.networks[name]
         readings = {
             f"{workers:,}": min(
-                (series.read_seconds(method.label, workers, rate) for method in own.shown),
-                key=lambda one: float(one.mean),
+                (series.read_seconds(method.label, workers, rate) for method in sized.shown),
+                key=lambda reading: float(reading.mean),
             )
-            for workers, own in series.sizes.items()
+            for workers, sized in series.sizes.items()
         }
-        logs = {size: float(one.mean) for size, one in readings.items() if math.isfinite(one.mean)}
+        logs = {size: float(reading.mean) for size, reading in readings.items() if math.isfinite(reading.mean)}
         if len(logs) < 2 or (verdict := decide_readings(readings).at()) is None:
             continue
         best = verdict.leaders[0]
@@ -194,7 +194,9 @@ def _describe_target(series: ScalingSeries) -> Iterator[str]:
     if not series.target.by_hand:
         yield "The target is the highest final loss on any size; set another with --target."
     methods = [
-        replace(method, label=f"{method.label} on {at:,}") for at, own in series.sizes.items() for method in own.shown
+        replace(method, label=f"{method.label} on {at:,}")
+        for at, sized in series.sizes.items()
+        for method in sized.shown
     ]
     yield from list_target_caveats(methods, series.target)
     missed = {

@@ -97,13 +97,15 @@ def align_conditions(
 def _retime_unfinished(stored: Sequence[Run], selected: Sequence[Run], simulator: RunSimulator) -> list[Run]:
     """Retime the runs that ended early, which no command does, like the finished runs that had the same settings."""
     pairs = [*zip(stored, selected, strict=True)]
-    models = {key_without_bandwidth(own.conditions): shown for own, shown in pairs if shown.changes}
+    models = {key_without_bandwidth(stored.conditions): shown for stored, shown in pairs if shown.changes}
     runs = [*selected]
-    for at, (own, shown) in enumerate(pairs):
-        if not (own.finished or shown.changes) and (model := models.get(key_without_bandwidth(own.conditions))):
+    for at, (original, shown) in enumerate(pairs):
+        if not (original.finished or shown.changes) and (
+            model := models.get(key_without_bandwidth(original.conditions))
+        ):
             with suppress(InputError):  # the conclusion then says that the runs differ
-                changes = list_changes(own.conditions, model.conditions)
-                runs[at] = simulator.apply_changes(own, changes, model.conditions)
+                changes = list_changes(original.conditions, model.conditions)
+                runs[at] = simulator.apply_changes(original, changes, model.conditions)
     return runs
 
 
@@ -133,8 +135,8 @@ def _align_gpu_times(runs: Sequence[Run], simulator: RunSimulator) -> tuple[list
     devices = {config.get("compute.device") for config in settings.values() if config.get("compute.mfu") == DEFAULT_MFU}
     estimated = [
         run
-        for run, one in settings.items()
-        if one.get("compute.device") in devices and "compute.software" in one and "compute.scale" not in one
+        for run, flat in settings.items()
+        if flat.get("compute.device") in devices and "compute.software" in flat and "compute.scale" not in flat
     ]
     if not estimated or "compute.software" in find_subjects(runs):
         return [*runs], ""

@@ -131,9 +131,9 @@ def _apply(variation: _Variation, changes: Changes, comparison: Comparison, simu
     first, *others = filter(None, changes.values())
     stated = first if all(other == first for other in others) else {}
     if variation.key == "overlap.policy" and may_share_connections(changes):  # the policy decides a method's own
-        changes = {run: {**one, CONNECTIONS_KEY: None} for run, one in changes.items()}
+        changes = {run: {**changed, CONNECTIONS_KEY: None} for run, changed in changes.items()}
         shares = find_shares(changes, simulator)
-        changes = {run: {**one, CONNECTIONS_KEY: shares.get(run)} for run, one in changes.items()}
+        changes = {run: {**changed, CONNECTIONS_KEY: shares.get(run)} for run, changed in changes.items()}
     common = comparison.timings.common
     steps: dict[Run, dict[float, StepColumns]] = {}
     own: dict[Run, StepColumns] = {}
@@ -147,6 +147,8 @@ def _apply(variation: _Variation, changes: Changes, comparison: Comparison, simu
         if (times := alone.get(method.label)) and times.estimate:
             settings = override(times.settings, variation.build_changes(times.settings, method.runs[0].launched))
             alone[method.label] = times._replace(seconds=times.estimate(settings))
-    link_use = {run.path: LinkUse(simulator.measure_link_use(run, one).overlaps) for run, one in changes.items()}
+    link_use = {
+        run.path: LinkUse(simulator.measure_link_use(run, changed).overlaps) for run, changed in changes.items()
+    }
     varied = replace(comparison, timings=Timings(steps, common, own), alone=alone, link_use=link_use)
     return Alternative(variation.name, stated, refine_crossovers(varied, simulator, changes))

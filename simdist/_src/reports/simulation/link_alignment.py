@@ -141,7 +141,7 @@ def _apply[Change](
 ) -> tuple[list[Run], list[str]]:
     """Return the runs with their ``changes``, and the labels of those whose results change; none unless all can."""
     try:
-        changed = {run: change(run, own) for run, own in changes.items()}
+        changed = {run: change(run, changed) for run, changed in changes.items()}
     except InputError:  # the conclusion then says that the runs differ
         return [*runs], []
     named = [run for run, new in changed.items() if new.scenario != run.scenario or _differ_in_time(run, new)]

@@ -136,8 +136,10 @@ class _LinkMapper:
         if None in found.values() or not 0 < len(kinds) <= _MAX_KINDS:
             return [{}], [{}]
         places = {kind: place for place, kind in enumerate(kinds)}
-        indices = {run: np.array([places[kind] if kind else 0 for kind in own or ()]) for run, own in found.items()}
-        masks = [{run: own == place for run, own in indices.items()} for place in places.values()]
+        indices = {
+            run: np.array([places[kind] if kind else 0 for kind in run_kinds or ()]) for run, run_kinds in found.items()
+        }
+        masks = [{run: run_indices == place for run, run_indices in indices.items()} for place in places.values()]
         counts = sorted({buckets for kind in kinds for buckets in kind.counts})
         return masks if kinds[1:] else [{}], [{BUCKETS_KEY: buckets} for buckets in counts]
 

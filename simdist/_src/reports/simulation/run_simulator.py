@@ -216,7 +216,7 @@ class RunSimulator:
             conditions = {**run.conditions, "network": {**run.conditions["network"], "bandwidth": rate}}
             steps = {**run.steps, **columns, **time_exchange(run, {"network.bandwidth": rate})}
             added.append(Retiming(run.path, rate, conditions, steps, estimated_from_steps=sample, buckets=buckets))
-        return replace(run, retimed=tuple(sorted((*run.retimed, *added), key=lambda one: one.bandwidth)))
+        return replace(run, retimed=tuple(sorted((*run.retimed, *added), key=lambda retiming: retiming.bandwidth)))
 
     def _override(self, run: Run, changes: Mapping[str, Any]) -> tuple[Conditions, str]:
         """Return a run's settings under overrides, and a key that is equal for equal settings.

@@ -47,7 +47,10 @@ def _format_limits(fastest: FastestRange) -> list[Cell]:
     if not fastest.low > 0:  # each run is on its own network
         return [Cell("–"), Cell("–")]
     limits = ((fastest.start, fastest.low), (fastest.end, fastest.high))
-    return [Cell(one.text, rate, one.low, one.high) if one else Cell(rate_label(rate), rate) for one, rate in limits]
+    return [
+        Cell(crossover.text, rate, crossover.low, crossover.high) if crossover else Cell(rate_label(rate), rate)
+        for crossover, rate in limits
+    ]
 
 
 def _format_tie_cost(fastest: FastestRange) -> Cell:

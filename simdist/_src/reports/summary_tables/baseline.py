@@ -60,10 +60,10 @@ def _speedup_cells(comparison: Comparison, method: Method, baseline: Method) -> 
             cell = cell.mark_bound(comparison.uncertainty.find_bound(baseline.label, method.label))
         else:
             texts = []
-            for one, prefix in ((method, ""), (baseline, f"{baseline.label}: ")):
-                logs = [by_seed[at] for by_seed in comparison.network_log_times[one.label].values()]
-                if one.label not in comparison.reaching:
-                    texts.append(prefix + to_target_cell(one, comparison.target, logs, TIME_SCALES).text)
+            for compared, prefix in ((method, ""), (baseline, f"{baseline.label}: ")):
+                logs = [by_seed[at] for by_seed in comparison.network_log_times[compared.label].values()]
+                if compared.label not in comparison.reaching:
+                    texts.append(prefix + to_target_cell(compared, comparison.target, logs, TIME_SCALES).text)
             cell = Cell("; ".join(texts))
         cells[name] = _mark_decided(
             cell, bool(ranking.beats[..., at].any()) and not method.lacks_loss(comparison.target.kind)

@@ -48,11 +48,11 @@ def _format_multiplier(multiplier: TokenMultiplier | None) -> list[Cell]:
 
 def describe_order(comparison: Comparison) -> str:
     """Say whether the methods that all rungs have finish in the same order on each of them."""
-    losses = {rung.label: own.data.final_losses for rung, own in comparison.rungs.items()}
+    losses = {rung.label: at_rung.data.final_losses for rung, at_rung in comparison.rungs.items()}
     shared = [label for label in comparison.data.final_losses if all(label in by_label for by_label in losses.values())]
     orders: dict[str, list[str]] = {}
-    for rung, own in losses.items():
-        means = {label: fmean(own[label].values()) for label in shared}
+    for rung, rung_losses in losses.items():
+        means = {label: fmean(rung_losses[label].values()) for label in shared}
         orders.setdefault(list_labels(sorted(means, key=means.__getitem__)), []).append(rung)
     if len(shared) < 2:
         return f"Each of the {len(losses)} rungs is concluded separately."
@@ -66,14 +66,14 @@ def export_by_rung(comparison: Comparison, export: Callable[[Comparison], Record
     """Return the records that ``export`` gives for each rung, with its label, or for a comparison without rungs."""
     if not comparison.rungs:
         return export(comparison)
-    return [record | {"rung": rung.label} for rung, own in comparison.rungs.items() for record in export(own)]
+    return [record | {"rung": rung.label} for rung, at_rung in comparison.rungs.items() for record in export(at_rung)]
 
 
 def stack_tables(tables: Mapping[Rung, Sequence[Table]]) -> list[Table]:
     """Merge the rungs' tables of the same name into one, with a last column that names the rung."""
     by_name: dict[str, list[tuple[Rung, Table]]] = {}
-    for rung, own in tables.items():
-        for table in own:
+    for rung, rung_tables in tables.items():
+        for table in rung_tables:
             by_name.setdefault(table.name, []).append((rung, table))
     stacked = []
     for parts in by_name.values():

@@ -77,8 +77,10 @@ def paper_table(comparison: Comparison) -> str:
         logs_per_step = [[math.log(seconds)] for by_method in times for seconds in by_method.values() if seconds > 0]
         first_time, caption = len(columns), f"{unit} sent per step by all workers, and simulated time per step"
         [(scale, unit)] = choose_common_unit(logs_per_step, TIME_SCALES)
-        for place, one in zip(comparison.data.panel_networks, times, strict=True):
-            columns.append(((f"{unit} per step at", place), [format_short(x / scale) for x in one.values()], None))
+        for place, place_times in zip(comparison.data.panel_networks, times, strict=True):
+            columns.append(
+                ((f"{unit} per step at", place), [format_short(x / scale) for x in place_times.values()], None)
+            )
     caption += f" ({'; '.join(filter(None, [comparison.origin, summarize_assumptions(comparison)]))})"
     if seeds > 1:
         caption += f"; means over {seeds} seeds, ± their 95 % interval"

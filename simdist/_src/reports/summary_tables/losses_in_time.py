@@ -27,9 +27,11 @@ def build_loss_by_bandwidth_table(comparison: Comparison) -> Table:
     limit = choose_time_limit(comparison)
     rates = comparison.timings.common
     cells = {method.label: _build_cells(measure_losses(comparison, method, limit, rates)) for method in methods}
-    cells |= {label: _build_cells(own) * len(rates) for label, own in measure_one_site_loss(comparison, limit).items()}
+    cells |= {
+        label: _build_cells(alone) * len(rates) for label, alone in measure_one_site_loss(comparison, limit).items()
+    }
     time = Cell(seconds_text(limit), limit)
-    rows: list[list[Cell | str]] = [[label, time, *own] for label, own in cells.items()]
+    rows: list[list[Cell | str]] = [[label, time, *row_cells] for label, row_cells in cells.items()]
     header = ["method", "time limit", *(name for name, _ in comparison.data.timed_networks)]
     note = "–: the first loss comes later. *: read in the middle of the schedule; token budgets give final losses."
     return Table(_NAME, f"Lowest {comparison.target.kind} loss within {time.text}", header, rows, note)

@@ -28,8 +28,8 @@ def build_scaling_table(comparison: Comparison) -> Table:
     all_series = list_scaling_series(comparison)
     records = []
     for series in all_series:
-        for workers, own in series.sizes.items():
-            for method in own.shown:
+        for workers, sized in series.sizes.items():
+            for method in sized.shown:
                 record: _Record = {"series": series.title, "workers": Cell(f"{workers:,}", workers)}
                 record["method"] = method.label
                 record["final loss"] = mean_cell(mean_interval([*method.settings[0].losses.values()]))

@@ -23,7 +23,7 @@ def list_taken_buckets(comparison: Comparison) -> dict[str, dict[str, Mapping[st
 
     def list_own(run: Run) -> dict[str, Mapping[str, Any]]:
         own = select_buckets(run.summary)
-        by_rate = {rate: one.buckets for rate, one in list_retimings(run).items()}
+        by_rate = {rate: retiming.buckets for rate, retiming in list_retimings(run).items()}
         return {rate_label(rate): by_rate.get(rate, own) for rate in comparison.timings.common} or {OWN_NETWORK: own}
 
     return {label: list_own(run) for label, run in comparison.first_runs.items()}

@@ -100,7 +100,9 @@ class LockstepRecord:
             meshes = [*((conditions, build_step_simulator(conditions)) for conditions in former), self._mesh]
             self._mesh = meshes[0]
             first, simulator = self._mesh
-            self._next_meshes = {one.after_step: mesh for one, mesh in zip(changes, meshes[1:], strict=True)}
+            self._next_meshes = {
+                mesh_change.after_step: mesh for mesh_change, mesh in zip(changes, meshes[1:], strict=True)
+            }
             self.clock.change_mesh(simulator)
             session.ledger.change_mesh(first.mesh.shape, simulator.plans)
             session.trace = PerfettoTrace(first.workers)

@@ -308,7 +308,9 @@ class EventReplay(ClockReplay):
         self.work = len(self._rows) * recording.estimate_work(conditions.workers) if self._rows else 0
 
     def build_ledger(self, steps: range, origin: float) -> Ledger:
-        events = [one for _, one in restore_skipped(self._events, self._skips, is_transfer) if one.step - 1 in steps]
+        events = [
+            event for _, event in restore_skipped(self._events, self._skips, is_transfer) if event.step - 1 in steps
+        ]
         if steps.start:
             events = [
                 replace(event, step=event.step - steps.start, start=event.start - origin, end=event.end - origin)

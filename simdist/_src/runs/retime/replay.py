@@ -150,8 +150,8 @@ class RecordedLockstepRun(RecordedRun):
         self._finder = BottleneckFinder(self._recordings[-1], self.summary)
         self._structures = [list({id(ops): ops for ops in part}.values()) for part in self._parts]
         self._changes, self._overridden = recording.mesh_changes, overridden
-        for structures, one in zip(self._structures, self._list_conditions(conditions, ()), strict=True):
-            check_roots(folder, structures, one)
+        for structures, mesh_conditions in zip(self._structures, self._list_conditions(conditions, ()), strict=True):
+            check_roots(folder, structures, mesh_conditions)
         self.missing_costs = lacks_costs([ops for structures in self._structures for ops in structures])
         self._ledgers: dict[tuple[object, ...], _CachedLedger] = {}
         self._caches = [RoutingCache() for _ in self._parts]

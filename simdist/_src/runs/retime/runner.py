@@ -148,8 +148,8 @@ def retime_runs(runs: Sequence[Path], over: Mapping[str, list[Any]]) -> list[str
     notes: list[str] = []
     # A retiming replaces its folder atomically, so it is safe to repeat if another process fails.
     retime = partial(_retime_and_collect, over, has_cluster())
-    for own, folders in map_calls(retime, runs, "Retiming", partial(_list_reads, over)):
-        notes += own
+    for run_notes, folders in map_calls(retime, runs, "Retiming", partial(_list_reads, over)):
+        notes += run_notes
         for index, (folder, files) in enumerate(folders.items()):
             with _replace_retiming(folder, first=index == 0) as draft:
                 for name, contents in files.items():

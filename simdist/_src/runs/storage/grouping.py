@@ -124,8 +124,8 @@ def identify_runs(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | No
     names = dict(zip(members, _name_methods([label for label, _ in members], firsts), strict=True))
     varied = {key: _varying_keys([settings[at] for at in indices], decides) for key, indices in members.items()}
     return [
-        RunIdentity(names[key], {tuned: one.get(tuned) for tuned in varied[key]}, int(scenario.get("seed") or 0))
-        for key, one, scenario in zip(keys, settings, scenarios, strict=True)
+        RunIdentity(names[key], {tuned: flat.get(tuned) for tuned in varied[key]}, int(scenario.get("seed") or 0))
+        for key, flat, scenario in zip(keys, settings, scenarios, strict=True)
     ]
 
 
@@ -143,8 +143,8 @@ def _separate_curves(labels: Sequence[str], settings: Sequence[FlatSettings]) ->
     if not any("losses.file" in config for config in settings):
         return list(labels)
     twins: dict[str, list[int]] = {}
-    for at, one in enumerate(settings):
-        rest = {key: x for key, x in one.items() if key in ("seed", "label") or not _EXECUTION_KEYS.fullmatch(key)}
+    for at, flat in enumerate(settings):
+        rest = {key: x for key, x in flat.items() if key in ("seed", "label") or not _EXECUTION_KEYS.fullmatch(key)}
         twins.setdefault(canonical_json({**rest, "steps": None}), []).append(at)
     names = list(labels)
     for members in twins.values():
@@ -243,7 +243,8 @@ def _describe_differences(choices: Sequence[FlatSettings], labeled: bool) -> lis
             break
         chosen[best] = others.pop(best)
     return [
-        _join_parts({key: texts[at] for key, texts in chosen.items()}, one, labeled) for at, one in enumerate(choices)
+        _join_parts({key: texts[at] for key, texts in chosen.items()}, choice, labeled)
+        for at, choice in enumerate(choices)
     ]
 
 
@@ -292,11 +293,11 @@ def _secondary_parts(choices: Sequence[FlatSettings]) -> dict[str, list[str]]:
         if key == f"{section}.{_SELECTORS.get(section)}":
             implementations = [""] * len(choices)
         values: dict[str, set[str]] = {}
-        for one, choice in zip(implementations, choices, strict=True):
-            values.setdefault(one, set()).add(canonical_json(choice.get(key)))
+        for implementation, choice in zip(implementations, choices, strict=True):
+            values.setdefault(implementation, set()).add(canonical_json(choice.get(key)))
         texts = [
-            _format_part(key, choice) if len(values[one]) > 1 else ""
-            for one, choice in zip(implementations, choices, strict=True)
+            _format_part(key, choice) if len(values[implementation]) > 1 else ""
+            for implementation, choice in zip(implementations, choices, strict=True)
         ]
         if len(set(texts)) > 1:
             parts[key] = texts

@@ -120,9 +120,11 @@ class PerfettoTrace:
             parts = [(task, drawn)] if drawn else []
             if task.is_unequal and timing.groups is not None:
                 parts = [(task.select_worker(timing.groups, worker), [worker]) for worker in drawn]
-            for own, workers in parts:
+            for drawn_task, workers in parts:
                 times_by_worker = ([column[worker] for worker in workers] for column in (begin, end))
-                self._spans.append(_Span(task.row, title, {"step": step, **_args(own.ops)}, workers, *times_by_worker))
+                self._spans.append(
+                    _Span(task.row, title, {"step": step, **_args(drawn_task.ops)}, workers, *times_by_worker)
+                )
 
     def add_events(self, events: Iterable[Event], mesh: MeshShape, steps: int) -> None:
         """Draw the operations of an asynchronous or pipeline-parallel run at their simulated start and end times.

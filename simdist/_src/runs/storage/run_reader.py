@@ -333,7 +333,7 @@ def find_runs(paths: Sequence[Path]) -> list[Run]:
         for folder in found:
             folders.setdefault(folder.resolve(), (at, folder))
     runs: list[Run] = []
-    for (_, parent), siblings in groupby(folders.values(), key=lambda one: (one[0], one[1].parent)):
+    for (_, parent), siblings in groupby(folders.values(), key=lambda entry: (entry[0], entry[1].parent)):
         sort_key = sweep_sort_key(parent)
         runs += sorted([read_run(folder) for _, folder in siblings], key=lambda run: sort_key(run.scenario))
     return label_found_runs(align_runs(runs))

@@ -87,7 +87,11 @@ class TuningRecord:
     @property
     def single_seed_methods(self) -> list[str]:
         """The methods whose chosen values were tried on one seed."""
-        return [label for label, one in self.data.methods.items() if one.best is not None and len(one.best.seeds) < 2]
+        return [
+            label
+            for label, method in self.data.methods.items()
+            if method.best is not None and len(method.best.seeds) < 2
+        ]
 
     def rows(self) -> Iterator[tuple[str, SavedTrial, bool, float]]:
         """Yield (method, trial, whether it was chosen, its mean loss), each method's best trial first."""

@@ -129,7 +129,8 @@ def _call_on_nodes[T](
     from simdist._src.engines.ray.tasks import run_folder_jobs
 
     jobs = [
-        make_job(name, partial(_call, function, DriverInputs.for_cluster(one)), one) for name, one in scenarios.items()
+        make_job(name, partial(_call, function, DriverInputs.for_cluster(scenario)), scenario)
+        for name, scenario in scenarios.items()
     ]
     with locked_tempdir() as scratch:
         messages = dict(run_folder_jobs(jobs, scratch, None, print_notice, here=False))

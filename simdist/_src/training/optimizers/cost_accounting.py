@@ -82,7 +82,7 @@ async def _prepare_timed_step(rule: Rule, inputs: Sequence[StepInputs], worker: 
     stacks = tuple(step.stack for step in inputs)
 
     def prepare(values: Any) -> Coroutine[Any, Any, Any]:
-        steps = [StepInputs(stack, *own) for stack, own in zip(stacks, values, strict=True)]
+        steps = [StepInputs(stack, *inputs) for stack, inputs in zip(stacks, values, strict=True)]
         return rule.prepare_step(steps, make_first_worker(worker))
 
     stand_ins = StandIns([step[1:] for step in inputs], worker, [_get_counter_shape(stack) for stack in stacks])

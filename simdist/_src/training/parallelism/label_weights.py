@@ -78,4 +78,6 @@ async def weigh_labels(
     if planned:
         return LabelWeights()
     workers = zip(counts.values(), totals.expand(shape).flatten().tolist(), strict=True)
-    return LabelWeights({slot: n * batches / total for own, total in workers if total for slot, n in own.items()})
+    return LabelWeights(
+        {slot: n * batches / total for counted, total in workers if total for slot, n in counted.items()}
+    )

@@ -222,11 +222,16 @@ async def charge_work[T](
         is_last = declared is not None
         parts = [count.select_parts(index, is_last) for count in counts]
         if index == 0 if is_elementwise_first else is_last:
-            parts = [[*own, count.elementwise] for own, count in zip(parts, counts, strict=True)]
+            parts = [[*stack_parts, count.elementwise] for stack_parts, count in zip(parts, counts, strict=True)]
         if declared:  # in a branch on values that the count did not take, they add to it in full
             excess = find_excess(list(map(_to_work, declared)), [part for count in counts for part in count.declared])
             parts[0] = merge_work([*parts[0], *excess])
-        return [request(i, part) for i, own in enumerate(parts) for part in own if part.flops or part.memory_bytes]
+        return [
+            request(i, part)
+            for i, stack_parts in enumerate(parts)
+            for part in stack_parts
+            if part.flops or part.memory_bytes
+        ]
 
     result = await insert_compute(coroutine, list_requests)
     if failure := next((count.failure for count in counts if count.failure), ""):

@@ -44,7 +44,9 @@ async def average_each(codec: Codec, x: Tensor, channel: Channel) -> tuple[Tenso
     count, length = x.shape[-2:]
     if isinstance(codec, VariableLengthCodec):  # each has a size of its own
         channels = [MeanChannel(channel.axis, channel.worker, f"{channel.key}/{i}", channel.step) for i in range(count)]
-        results = await together(*(average_encoded(codec, x.select(-2, i), own) for i, own in enumerate(channels)))
+        results = await together(
+            *(average_encoded(codec, x.select(-2, i), channel) for i, channel in enumerate(channels))
+        )
         means, parts = zip(*results, strict=True)
         return torch.stack(means, -2), torch.stack(parts, -2)
     # In two shots, each rank averages a slice of every message.

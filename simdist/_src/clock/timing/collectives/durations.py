@@ -172,18 +172,18 @@ class CollectiveTimer:
         rounds = [self.planner.tabulate_messages(axis, op, payload_bytes, root, n).rounds for n in range(len(groups))]
         tails = self.planner.stream_tails(axis, op, payload_bytes, root)
         used = np.zeros((len(groups), len(self._network.links)), dtype=bool)
-        for number, (group, own) in enumerate(zip(groups, rounds, strict=True)):
-            for source, target in {message[:2] for transfers, _ in own for message in transfers}:
+        for number, (group, group_rounds) in enumerate(zip(groups, rounds, strict=True)):
+            for source, target in {message[:2] for transfers, _ in group_rounds for message in transfers}:
                 used[number, list(self._network.route(group[source], group[target]).links)] = True
         if (used.sum(axis=0) > 1).any():
             return None  # groups that share links would have to stay exactly in sync at every capacity change
         seconds = np.zeros(len(groups))
-        for number, (group, own, plan, tail) in enumerate(zip(groups, rounds, plans, tails, strict=True)):
+        for number, (group, group_rounds, plan, tail) in enumerate(zip(groups, rounds, plans, tails, strict=True)):
             if tail is not None:
-                seconds[number] = self.planner.simulate_stream(group, own, tail, clock + float(starts[number]))
+                seconds[number] = self.planner.simulate_stream(group, group_rounds, tail, clock + float(starts[number]))
                 continue
             course = CollectiveProgress(1, plan.in_flight(op), asks=plan.asks(op))
-            for part in iter_segments(own, course.in_flight):
+            for part in iter_segments(group_rounds, course.in_flight):
                 start = course.next_start(empty=not any(size for *_, size in part))
                 now = clock + float(starts[number]) + float(start[0])
                 course.add_segment(simulate_round(self._network, (group,), part, now))

@@ -290,7 +290,7 @@ class ComputeSettings(Settings):
     @property
     def smallest(self) -> ComputeSettings:
         """The settings of the workers with the least memory."""
-        return min(self.list_devices(), key=lambda own: own.memory_bytes or math.inf)
+        return min(self.list_devices(), key=lambda device: device.memory_bytes or math.inf)
 
     def check(self, workers: int, units: Collection[str]) -> None:
         """Validate the files of measured compute times, codec times and stragglers that these settings name.

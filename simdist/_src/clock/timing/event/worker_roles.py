@@ -72,8 +72,8 @@ class WorkerRoles:
             transfers = by_role[self.programs[worker]]
             partners = {role: role for role in transfers} | {role: partner for partner, role in roles.items()}
             self.channels.append({role: _find_channel(groups, worker, partner) for role, partner in partners.items()})
-            for role, own in transfers.items():
-                self.transfers[self.channels[worker][role]] |= own
+            for role, role_transfers in transfers.items():
+                self.transfers[self.channels[worker][role]] |= role_transfers
 
     def _number(self, value: Hashable) -> int:
         return self._numbers.setdefault(value, len(self._numbers))

@@ -105,7 +105,11 @@ class WorkerSymmetry:
         return ChannelKind.from_tables(members, tables)
 
     def _list_memberships(self) -> list[Edges]:
-        seats = [(worker, role, one) for worker, own in enumerate(self.roles.channels) for role, one in own.items()]
+        seats = [
+            (worker, role, channel)
+            for worker, worker_channels in enumerate(self.roles.channels)
+            for role, channel in worker_channels.items()
+        ]
         workers = np.array([worker for worker, _, _ in seats], dtype=np.intp)
         channels = np.array([self._numbers[channel] for _, _, channel in seats], dtype=np.intp)
         roles = assign_colors([role for _, role, _ in seats])

@@ -103,8 +103,8 @@ def _partition_groups(planner: AlgorithmSelector, axis: str, transfers: Sequence
             for group in groups:
                 algorithms[group].append((number, tails[group]))
     parts: dict[Hashable, list[int]] = defaultdict(list)
-    for group, own in enumerate(algorithms):
-        parts[tuple(own)].append(group)
+    for group, group_algorithms in enumerate(algorithms):
+        parts[tuple(group_algorithms)].append(group)
     return list(map(tuple, parts.values()))
 
 

@@ -46,8 +46,8 @@ def classify_workers(mesh: tuple[int, ...], workers: Colors, groups: Mapping[str
 def _classify(mesh: tuple[int, ...], workers: bytes, groups: tuple[tuple[str, bytes], ...]) -> WorkerClasses:
     index = MeshGroups(mesh).index
     channels = [np.empty(0, dtype=np.uint64)]
-    for number, (_, own) in enumerate(groups):
-        channels.append(refine(np.frombuffer(own, dtype=np.uint64), np.array([number], dtype=np.uint64)))
+    for number, (_, packed) in enumerate(groups):
+        channels.append(refine(np.frombuffer(packed, dtype=np.uint64), np.array([number], dtype=np.uint64)))
     initial = {"workers": np.frombuffer(workers, dtype=np.uint64), "channels": np.concatenate(channels)}
     colors = refine_until_stable(initial, list_memberships([index[axis] for axis, _ in groups]))
     first, of_workers = number_classes(colors["workers"])

@@ -65,7 +65,7 @@ def build_stages(waves: Sequence[Items], find_bucket: Callable[[str], int]) -> d
                 stage = stages[bucket][depth]
                 (stage.exchange if crosses else stage.local.setdefault(number, [])).append(part)
         dict.update(depths, new_depths)
-    return {bucket: [own[depth] for depth in sorted(own)] for bucket, own in stages.items()}
+    return {bucket: [by_depth[depth] for depth in sorted(by_depth)] for bucket, by_depth in stages.items()}
 
 
 def _assign_buckets(scope: Scope, buckets: dict[int, int], find_bucket: Callable[[str], int]) -> Counter[int]:

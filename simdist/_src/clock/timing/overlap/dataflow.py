@@ -129,7 +129,7 @@ class Dataflow(FSDP):
         if not passes:
             return _add_stages(builder, build_stages(waves, lambda unit: 0)[0], before, "")
         last_passes = self._find_last_passes(builder.step, passes)
-        final = max(number for number, one in enumerate(passes) if one.compute is not None)
+        final = max(number for number, step_pass in enumerate(passes) if step_pass.compute is not None)
         stages = build_stages(waves, lambda unit: last_passes.get(unit, final))
         names = {number: f" (bucket {index + 1})" for index, number in enumerate(sorted(stages))}
         reduced: list[int] = []
@@ -180,9 +180,9 @@ def _find_backward_passes(step: StepOps, passes: Sequence[RecordedPass]) -> dict
     """Map each FSDP unit with a backward pass to the index in ``passes`` of its last one."""
     return {
         op.tensor: number
-        for number, one in enumerate(passes)
-        if one.compute is not None and not one.forward
-        for op in step[one.compute]
+        for number, step_pass in enumerate(passes)
+        if step_pass.compute is not None and not step_pass.forward
+        for op in step[step_pass.compute]
         if isinstance(op, ComputeOp)
     }
 

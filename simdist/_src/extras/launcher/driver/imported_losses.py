@@ -103,9 +103,9 @@ def extend_launch(
     cycle = range(after, after + period)
     shortened = EventLog(settings.workers)
     shortened.waves, shortened.ended = log.waves, log.ended
-    for rank, own in enumerate(steps):
+    for rank, rank_steps in enumerate(steps):
         for number, index in enumerate([*start, *cycle, *cycle[:left], *ending], 1):
-            shortened.wave_indices[rank].extend(own[index])
+            shortened.wave_indices[rank].extend(rank_steps[index])
             shortened.add_reports(rank, [(number, {})])
     times = RepeatedSteps(shortened, repetition).replay(settings, traced=False)
     steady_keys = ("step_seconds", "steady_means", "communication", "steady_steps")

@@ -116,11 +116,13 @@ class Roles:
         # Chains of different lengths also differ in a message.
         for first, *others in zip(*chains, strict=False):
             for other in others:
-                for one, two in zip_longest(self._traces[first].calls, self._traces[other].calls, fillvalue="exited"):
-                    if self._identify_call(first, one) != self._identify_call(other, two):
+                for first_call, two in zip_longest(
+                    self._traces[first].calls, self._traces[other].calls, fillvalue="exited"
+                ):
+                    if self._identify_call(first, first_call) != self._identify_call(other, two):
                         raise MissingRanksError(
                             (rank for rank, key in enumerate(self._keys) if key == self._keys[chains[0][0]]),
-                            f"rank {first} {_describe(one)} where rank {other} {_describe(two)}",
+                            f"rank {first} {_describe(first_call)} where rank {other} {_describe(two)}",
                         )
             self.peers.add((first, *others))
 

@@ -24,10 +24,10 @@ _VALUE = re.compile(r"""['"]?(?:(?:Bearer|Basic|Token) +)?([^\s,&\]}'"]+)""", re
 
 def find_credentials(value: str, name: str) -> Iterator[slice]:
     """Yield the position of each named credential in the value of the option ``name``."""
-    for own, span in _find_named_values(value, name):
-        key, text = normalize_name(own), value[span]
+    for field_name, span in _find_named_values(value, name):
+        key, text = normalize_name(field_name), value[span]
         is_issued = key.endswith(("token", "key")) and _ISSUED_KEY.fullmatch(text) and not consists_of_words(text)
-        if is_issued or (_CREDENTIAL_NAME.fullmatch(key) and not is_plain(text, own, None)):
+        if is_issued or (_CREDENTIAL_NAME.fullmatch(key) and not is_plain(text, field_name, None)):
             yield span
 
 

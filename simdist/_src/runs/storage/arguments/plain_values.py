@@ -117,7 +117,9 @@ def is_plain(value: str, name: str, directory: str | None) -> bool:
     if (items := _split_structure(value, name)) is not None:
         # In ``[--password, VALUE]``, an item names the next one.
         names_secret = any(is_sensitive(item) for _, item in items[:-1])
-        return not names_secret and all(consists_of_words(own) and is_plain(x, own, directory) for own, x in items)
+        return not names_secret and all(
+            consists_of_words(item_name) and is_plain(x, item_name, directory) for item_name, x in items
+        )
     if not _DESCRIPTIVE.search(key):
         return is_short_word(value, is_label=bool(_LABEL.search(key)))
     if location := _LOCATION.match(value):

@@ -33,7 +33,7 @@ def regroup_stacked(current: Groups, saved: Groups) -> Groups:
     That release gave expert weights ``role="vector"``, not ``"stacked"``. Returns ``[]`` for any other mismatch.
     """
     names = [group.get("param_names", ()) for group in saved]
-    old = {name: group.get("role") for group, own in zip(saved, names, strict=True) for name in own}
+    old = {name: group.get("role") for group, group_names in zip(saved, names, strict=True) for name in group_names}
     new = {name: group["role"] for group in current for name in group["param_names"]}
     changed = {name: "vector" for name, role in new.items() if (role, old.get(name)) == ("stacked", "vector")}
     if not changed or new | changed != old:

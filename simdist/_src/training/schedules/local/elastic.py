@@ -174,7 +174,7 @@ class ElasticProgram(Program):
     def _adopt(self, fresh: OuterLoopState, shared: dict[str, Any]) -> OuterLoopState:
         rules = shared["inner"] or fresh.trained.rules
         trained = fresh.trained._replace(buffers=shared["buffers"], averages=shared["averages"], rules=rules)
-        outer = [own if x is None else x for own, x in zip(fresh.outer, shared["outer"], strict=True)]
+        outer = [initial if x is None else x for initial, x in zip(fresh.outer, shared["outer"], strict=True)]
         memories = {key: memory._replace(**shared["counters"][key]) for key, memory in fresh.memories.items()}
         state = fresh._replace(
             trained=trained, anchor=shared["anchor"], outer=outer, memories=memories, **shared["further"]

@@ -108,7 +108,9 @@ class MixingProgram(ReplicaProgram):
         replicas = worker.labelled("merge", "params", "params").mesh.replicas
         mean, stacks = await replicas.mean(await self._flatten(worker, state.params)), self._drop_padding(state.params)
         parts = zip(mean.split([x.numel() for x in stacks]), stacks, state.params, strict=True)
-        return state._replace(params=[torch.cat([x.view(own.shape), padded[len(own) :]]) for x, own, padded in parts])
+        return state._replace(
+            params=[torch.cat([x.view(stack.shape), padded[len(stack) :]]) for x, stack, padded in parts]
+        )
 
     @uniform
     async def _flatten(self, worker: Worker, params: list[Tensor]) -> Tensor:
@@ -120,9 +122,9 @@ class MixingProgram(ReplicaProgram):
     ) -> list[Tensor]:
         stacks, mixed = self._drop_padding(params), []
         parts = (x.split([stack.numel() for stack in stacks]) for x in (sent, *received))
-        for padded, x, own, *others in zip(params, stacks, *parts, strict=True):
+        for padded, x, local, *others in zip(params, stacks, *parts, strict=True):
             for other, weight in zip(others, weights, strict=True):
-                x = (other - own).mul_(weight).view(x.shape).add_(x)
+                x = (other - local).mul_(weight).view(x.shape).add_(x)
             mixed.append(x if len(x) == len(padded) else torch.cat([x, torch.zeros_like(padded[len(x) :])]))
         return mixed
 

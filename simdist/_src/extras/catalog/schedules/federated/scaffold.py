@@ -58,7 +58,7 @@ class ScaffoldProgram(FederatedProgram):
         async def correct(grads: Values) -> Values:
             await charge_elementwise(worker, self.layout, state.memory, "control variates", 4)
             total.update({name: grads[name] + state.scratch.get(name, 0.0) for name in state.memory})
-            return {name: grads[name] - own + state.control[name] for name, own in state.memory.items()}
+            return {name: grads[name] - memory + state.control[name] for name, memory in state.memory.items()}
 
         trained, report = await self.replica.train(worker, state.trained, step, correct, state.client)
         return state._replace(trained=trained, scratch=total), report

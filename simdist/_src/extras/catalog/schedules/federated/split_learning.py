@@ -194,9 +194,9 @@ class SplitProgram(FederatedProgram):
             state = state._replace(body=state.body._replace(trained=body))
         else:  # no client depends on another, so their round trips overlap
             bodies = state.copies or [body] * len(served)
-            results = await together(*(train(own, *pair) for own, pair in zip(bodies, served, strict=True)))
+            results = await together(*(train(body, *pair) for body, pair in zip(bodies, served, strict=True)))
             reports = [report for _, report in results]
-            state = state._replace(copies=[own for own, _ in results] if self._has_copies else [])
+            state = state._replace(copies=[result for result, _ in results] if self._has_copies else [])
         return state, self._select_metrics(self._server_side, reports)
 
     @staticmethod

@@ -73,11 +73,13 @@ def build_modules(units: Sequence[Unit], experts: Sequence[int], replicas: int, 
     path_of = assign_paths(replicas, paths)
     return [
         Module(
-            tuple(replace(unit, name=f"{name}.expert{expert}/{unit.name}", root=False, calls=1) for unit in own),
+            tuple(
+                replace(unit, name=f"{name}.expert{expert}/{unit.name}", root=False, calls=1) for unit in level_units
+            ),
             tuple(replica for replica, path in enumerate(path_of) if chosen[path] == expert),
             chosen.count(expert),
         )
-        for name, own, chosen in choices
+        for name, level_units, chosen in choices
         for expert in sorted(set(chosen))
     ]
 
@@ -200,14 +202,14 @@ class DiPaCoProgram(LocalProgram):
             return await outer.update(group, own, mean)
 
         states = await together(*map(update, modules, state.modules, strict=True))
-        anchors = [module.outer.layout.unstack(own.anchor) for module, own in zip(modules, states, strict=True)]
+        anchors = [module.outer.layout.unstack(updated.anchor) for module, updated in zip(modules, states, strict=True)]
         return self.replace_shards(state._replace(modules=states), {k: x for part in anchors for k, x in part.items()})
 
     async def _gather_paths(self, worker: Worker, state: DiPaCoState) -> list[tuple[Values, Values]]:
         """Return each path's full parameters and buffers. A module is the mean over the replicas that share it."""
         local, replicas = self.replica.get_eval_shards(worker, state.trained), worker.mesh.measuring().replicas
-        for module, own in zip(self._list_modules(worker), state.modules, strict=True):
-            sharers, anchor = worker.among(module.replicas).mesh.measuring(), module.outer.layout.unstack(own.anchor)
+        for module, stored in zip(self._list_modules(worker), state.modules, strict=True):
+            sharers, anchor = worker.among(module.replicas).mesh.measuring(), module.outer.layout.unstack(stored.anchor)
             local |= {name: x - await sharers.replicas.mean(x - local[name]) for name, x in anchor.items()}
         assert replicas.index is not None
         same_path = worker.among([r for r, path in enumerate(self.paths) if path == self.paths[replicas.index]])
@@ -225,7 +227,7 @@ class DiPaCoProgram(LocalProgram):
         report: Report = {}
         if self.job.judges != "each":
             scores = [await self.replica.score(worker, *path) for path in await self._gather_paths(worker, state)]
-            report = {f"val_loss_path{path}": one["val_loss"] for path, one in enumerate(scores)}
+            report = {f"val_loss_path{path}": score["val_loss"] for path, score in enumerate(scores)}
             report |= average_reports(scores)
         if self.job.judges != "mean":
             each = await self.each_replica.losses(worker, {}, state.trained)

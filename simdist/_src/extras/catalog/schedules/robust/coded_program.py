@@ -125,7 +125,7 @@ class CodedProgram(ServerProgram):
         buffers = {} if params is None else dict(state.model.buffers)
         started = await worker.read_clock()
         await self._send_assignments(worker, params, [(round, task, buffers) for task in tasks])
-        late, earlier = {index for index, own in enumerate(tasks) if own}, state.history["late"]
+        late, earlier = {index for index, assigned in enumerate(tasks) if assigned}, state.history["late"]
         deadline: float | None = None
         while late:
             if not self.scheme.tolerates([*earlier, late]) or (self.patience is not None and deadline is None):
