@@ -124,7 +124,8 @@ def same_run(one: Path, other: Path) -> None:
     for name in ("steps.parquet", "ledger.parquet", "diagnostics.parquet"):
         assert rows(one, name) == rows(other, name), name
     assert (one / "program.json").exists() == (other / "program.json").exists()
-    for name in ("trace.json", "scenario.yaml", *(["program.json"] if (one / "program.json").exists() else [])):
+    # A run of a sweep has no trace, so pass it first.
+    for name in ("scenario.yaml", *(name for name in ("trace.json", "program.json") if (one / name).exists())):
         assert (one / name).read_bytes() == (other / name).read_bytes(), name
     measured = ("wall_seconds", "wall_throughput", "peak_rss_bytes", "recoveries", "error")
     first, second = ({k: v for k, v in summary(folder).items() if k not in measured} for folder in (one, other))
