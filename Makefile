@@ -82,6 +82,7 @@ test-all: $(STAMP) ## run both suites with the cases that `cover` markers leave 
 
 test-gpu: $(STAMP) ## run the device tests on a CUDA GPU instead of the stand-in device
 	SIMDIST_TEST_DEVICE=cuda $(BIN)/python -m pytest tests/device --all-cases -m "slow or gpu or not slow"
+	$(BIN)/python -m pytest tests/models/test_flops.py -m gpu
 
 test-mutations: $(STAMP) ## print the sampled one-line mutations that the quick tests miss (ARGS="--seed 1"; not in CI)
 	test -d build/cosmic-ray || $(BIN)/python -m pip install --quiet --target build/cosmic-ray cosmic-ray==8.9.0

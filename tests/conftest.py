@@ -87,7 +87,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Release the reused actors before a test that may need their places."""
+    """Skip a test that lacks its GPU, and release the reused actors before one that may need their places."""
+    if item.get_closest_marker("gpu") and not torch.cuda.is_available():
+        pytest.skip("needs a CUDA device")
     shared = sys.modules.get("tests.engines.ray.shared")
     if shared and "warm_actors" not in getattr(item, "fixturenames", ()):
         shared.stop_actors()
