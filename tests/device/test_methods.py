@@ -40,6 +40,12 @@ def test_method_matches_cpu_and_resumes_exactly(on_device, on_cpu, tmp_path, nam
     assert on_device(resume, tmp_path / "run") == whole
 
 
+def test_passes_in_bfloat16_stay_within_the_tolerance_under_other_kernels():
+    """A loss in bfloat16 would not, because its last bit is worth more than the tolerance."""
+    inline, stacked = (train(METHODS["mixed precision"], device="cpu", name=name) for name in ("inline", "stacked"))
+    stacked.assert_close(inline)
+
+
 def train_or_refuse(changes, **engine):
     try:
         return train(changes, **engine)

@@ -27,6 +27,13 @@ def measure(*seeds, parameters=1000, **fields):
     return TokenMultiplier(value, dict(enumerate(seeds)), parameters=parameters, **fields)
 
 
+def test_the_interval_of_two_methods_does_not_depend_on_the_others():
+    baseline = measure(1.0, 1.0, is_baseline=True)
+    methods = {"base": baseline, "twin": replace(baseline, is_baseline=False), "own": measure(1.2, 1.3)}
+    whole = measure_uncertainty_at_size(methods, REAL, {})
+    assert whole.between("base", "own") == whole.between("twin", "own") == find_half_width(methods["own"])
+
+
 def find_half_width(method, smaller=None):
     """Return the half-width between a method and a baseline that has the same seeds and size."""
     baseline = measure(*[1.0] * max(1, len(method.by_seed)), parameters=method.parameters, is_baseline=True)

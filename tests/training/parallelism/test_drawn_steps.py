@@ -91,7 +91,7 @@ class PlainModel:
 
 
 def train_plainly(chosen, task):
-    """Yield each step's training loss, gradient norm and evaluated weights."""
+    """Yield each step's training loss, gradient norm, replica drift and evaluated weights."""
     outer = getattr(chosen.schedule, "outer", None)
     models = [PlainModel(chosen, task) for _ in range(chosen.mesh.replicas if outer else 1)]
     anchor = task.initial()
@@ -104,6 +104,8 @@ def train_plainly(chosen, task):
             [model.train(own, step) for model, own in zip(models, slots, strict=True)], dtype=torch.float64
         ).mean(0)
         weights = {name: torch.stack([model.params[name].data for model in models]).mean(0) for name in anchor}
+        copies = torch.stack([torch.cat([x.data.flatten() for x in model.params.values()]) for model in models])
+        drift = copies.var(0, correction=0).sum().sqrt() / copies.mean(0).norm()
         if outer and step % chosen.schedule.every == 0:
             for name, x in anchor.items():
                 x.grad = x - weights[name]
@@ -113,7 +115,7 @@ def train_plainly(chosen, task):
                 torch._foreach_copy_([x.data for x in model.params.values()], [*anchor.values()])
         if decay := chosen.evaluation.ema:
             weights = average = {name: decay * average[name] + (1 - decay) * x for name, x in weights.items()}
-        yield loss.item(), norm.item(), weights
+        yield loss.item(), norm.item(), drift.item(), weights
 
 
 def count_expected_payloads(chosen, task):
@@ -149,13 +151,15 @@ def test_a_drawn_run_equals_the_plain_loop_and_the_closed_forms(seed):
     run = Trained(chosen)
     task = run.task
     expected = train_plainly(chosen, task)
-    for step, (report, (loss, norm, weights)) in enumerate(zip(run.reports, expected, strict=True), 1):
+    for step, (report, (loss, norm, drift, weights)) in enumerate(zip(run.reports, expected, strict=True), 1):
         assert report["train_loss"] == pytest.approx(loss, rel=1e-10)
         if chosen.clip_grad_norm:
             assert report["grad_norm"] == pytest.approx(norm, rel=1e-9)
         if step % 2:
             assert report.get("val_loss") is None
             continue
+        if chosen.schedule.name == "diloco":
+            assert report["replica_drift"] == pytest.approx(drift, rel=1e-8)
         torch.testing.assert_close(run.after[step - 1], weights, rtol=0, atol=1e-10)
         losses = [task.loss(weights, batch).item() for batch in task.validation]
         assert report["val_loss"] == pytest.approx(sum(losses) / len(losses), rel=1e-10)

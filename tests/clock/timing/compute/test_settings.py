@@ -87,6 +87,7 @@ def test_presets_are_those_of_the_data_sheets() -> None:
     for name, device in devices.items():
         peaks = (device.peak("bfloat16"), device.peak("tf32"), device.peak("float32"), device.peak("float64"))
         assert device.memory_bytes_per_second is not None
+        assert device.host_link > 0
         found[name] = tuple(each / 1e12 for each in (*peaks, device.memory_bytes_per_second))
     core, rate = 3e9 * 2 * 8 * 2 / 1e12, 3.2e9 * 8 / 2 / 1e12
     assert found.pop("cpu-core") == pytest.approx((core, core, core, core, rate))
