@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import simdist
+from simdist._src.reports.page import step_timeline
 from simdist._src.reports.page.step_timeline import (
     MAX_SPANS,
     MAX_WORKERS,
@@ -17,8 +18,9 @@ from simdist._src.reports.page.step_timeline import (
     summarize_timeline,
     summarize_trace,
 )
+from simdist._src.runs.scenario.overrides import override
 from simdist._src.runs.storage.perfetto import LINK_LOAD_KEY, WAIT_ROW
-from simdist._src.runs.storage.run_reader import find_runs
+from simdist._src.runs.storage.run_reader import find_runs, read_run
 from simdist._src.runs.storage.trace_reader import TraceEvent
 
 SCENARIO = simdist.Scenario(
@@ -133,3 +135,14 @@ def test_a_retiming_is_replayed_under_its_own_network(tmp_path: Path) -> None:
     expected = summarize_trace(file)
     file.unlink()
     assert summarize_timeline(retimed.record) == expected != summarize_timeline(run.record)
+
+
+def test_only_the_first_steps_of_a_synchronous_run_are_replayed(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(step_timeline, "REPLAYED_STEPS", 2)
+    methods = {"synchronous": {}, "gossip": {"schedule": "gossip"}}
+    for name, changes in methods.items():
+        simdist.run(override(SCENARIO, changes), tmp_path / name, progress=False)
+        (tmp_path / name / "trace.json").unlink()
+    synchronous, gossip = (summarize_timeline(read_run(tmp_path / name)) for name in methods)
+    assert synchronous["timeline"]["step"] == 2
+    assert gossip == {"missing": "For a timeline, retime with --timeline."}

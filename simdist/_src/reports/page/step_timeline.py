@@ -13,7 +13,7 @@ from typing import Any
 from simdist._src.base.errors import InputError
 from simdist._src.reports.figures.bytes import traffic_name
 from simdist._src.runs.retime.inputs import read_shown_config
-from simdist._src.runs.retime.replay import load_recorded_run
+from simdist._src.runs.retime.replay import RecordedLockstepRun, load_recorded_run
 from simdist._src.runs.storage.perfetto import WAIT_ROW
 from simdist._src.runs.storage.run_reader import Run
 from simdist._src.runs.storage.schemas import damaged_file_error
@@ -23,23 +23,27 @@ from simdist._src.runs.storage.trace_reader import TraceEvent, TraceSchema, read
 MAX_WORKERS, MAX_SPANS = 8, 3000
 #: size in bytes above which a trace is not loaded
 MAX_TRACE_BYTES = 50_000_000
+#: steps that are replayed for a timeline; after the first few, only those with non-blocking collectives are drawn
+REPLAYED_STEPS = 128
 
 
 def summarize_timeline(run: Run) -> dict[str, Any]:
     """Summarize the timeline of ``run`` as JSON data with the keys ``timeline``, ``network`` and ``missing``.
 
-    A run without a ``trace.json``, such as one of a sweep, is replayed. ``missing`` explains any part that is
-    unavailable, so an unreadable trace does not fail the report.
+    A synchronous run without a ``trace.json``, such as one of a sweep, is replayed. ``missing`` explains any part that
+    is unavailable, so an unreadable trace does not fail the report.
     """
     path = run.timed_path / "trace.json"
     if path.exists() or not (run.recorded_path / "program.json").exists():
         return summarize_trace(path, skip_first=run.launched)
     try:
         conditions = read_shown_config(replace(run, changes={}, connections=None))  # as a file would have them
-        trace = load_recorded_run(run.recorded_path, conditions).replay(conditions, traced=True).trace
+        recorded = load_recorded_run(run.recorded_path, conditions)
+        if not isinstance(recorded, RecordedLockstepRun):
+            return {"missing": "For a timeline, retime with --timeline."}
+        trace = recorded.trace_steps(conditions, REPLAYED_STEPS)
     except InputError as error:
         return {"missing": str(error)}
-    assert trace is not None
     return _summarize(TraceSchema.model_validate(trace.to_dict()), run.launched)
 
 

@@ -172,6 +172,13 @@ class RecordedLockstepRun(RecordedRun):
         )
         return result if len(phases) > 1 else replace(result, replayed=phases[0].replayed, ledger=cached.ledger)
 
+    def trace_steps(self, conditions: Conditions, steps: int) -> PerfettoTrace:
+        """Return the timeline of a replay that ends after at most ``steps`` steps on the run's first mesh."""
+        first = self._list_conditions(conditions, self._overridden)[0]
+        trace = PerfettoTrace(first.workers)
+        replay(LockstepSteps(self._parts[0][:steps]), first, trace=trace)
+        return trace
+
     def _list_conditions(self, latest: Conditions, overridden: Collection[str]) -> list[Conditions]:
         former = list_former_conditions(self._changes, latest.to_dict(), overridden) if self._changes else []
         return [*former, latest]
