@@ -15,8 +15,10 @@ from tests.extras.real_jobs.torchrun import run_torchrun
 RELEASES = ["f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff", "9063c07c", "13781ea2"]
 #: Runs a fixture's script. torch 2.16 cannot compute with the device meshes that torch 2.13 pickled, so the model's
 #: shards are moved to its own mesh. The optimizer gets its state as it was stored.
+#: Quantized factors round by the signs of their columns, so they take the releases' QR, as the changelog says.
 ON_OWN_MESH = """
 import runpy
+import simdist.optim
 from torch import nn
 from torch.distributed.tensor import DTensor
 
@@ -30,7 +32,11 @@ def load_on_own_mesh(model, state_dict, *args, **options):
             state[name] = DTensor.from_local(state[name].to_local(), own.device_mesh, own.placements, **layout)
     return load(model, state, *args, **options)
 
+def with_former_qr(*args, build=simdist.optim.OrthDion, **options):
+    return build(*args, **options, **({{"left_factor": "householder"}} if "factor_codec" in options else {{}}))
+
 nn.Module.load_state_dict = load_on_own_mesh
+simdist.optim.OrthDion = with_former_qr
 runpy.run_path({script!r}, run_name="__main__")
 """
 
@@ -49,7 +55,7 @@ def test_a_pickled_rule_gets_the_former_values_of_added_keys():
     assert optimizer.rule.left_side == "columns"
 
 
-@pytest.mark.cover(1)
+@pytest.mark.cover(2, ids=["2-f1ff3b83", "4-13781ea2"])
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("ranks", [2, 4])
