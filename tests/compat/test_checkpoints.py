@@ -14,6 +14,7 @@ from simdist._src.engines.checkpoint_state import SavedBlock
 from simdist._src.runs.resume import resume, start_or_resume
 from simdist._src.runs.storage.checkpoints import PADDED_FORMAT
 from simdist._src.runs.storage.run_reader import read_run
+from simdist._src.training.optimizers.low_rank import left_factor
 from simdist.errors import InputError
 from tests.compat.archives import FIXTURES, locate_fixtures
 from tests.compat.make_folders import SCHEDULE_RUNS
@@ -124,6 +125,8 @@ def test_zero1_run_resumes_with_the_residuals_of_its_recipe(release, tmp_path, m
     run = copy_run(f"{release}/zero1-recipe", tmp_path)
     shutil.copytree(FIXTURES / "corpus", tmp_path / "tests/compat/fixtures/corpus")
     monkeypatch.chdir(tmp_path)
+    # Quantized factors round by the signs of their columns, so the run continues with the releases' QR.
+    monkeypatch.setattr(left_factor, "cholesky_qr", left_factor.orthonormalize)
     before = pd.read_parquet(run / CHECKPOINT / "steps.parquet")
     resume(run, {}, False)
     steps = pd.read_parquet(run / "steps.parquet")
