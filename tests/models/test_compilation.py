@@ -1,7 +1,9 @@
 """Compiled passes give the results of eager ones, and a process compiles each repeated part once."""
 
 import functools
+import warnings
 from contextlib import nullcontext
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -10,6 +12,7 @@ from torch import nn
 from simdist._src.models import compilation, head_loss
 from simdist._src.runs.builders import build_engine, build_job, build_task
 from simdist._src.runs.scenario.overrides import override
+from tests.device.process import start_process
 from tests.engines.cohort.test_shortcuts import ORTH_DION, assert_equal_runs, make_scenario
 
 # The compiler hides this warning of its own, which does not work if warnings are errors.
@@ -75,23 +78,31 @@ def test_only_training_passes_call_the_compiler(case, monkeypatch):
     assert set(calls) == {(name, True) for name in names}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("case", CASES)
-def test_traced_passes_equal_eager_ones_and_are_reused(case, monkeypatch):
+def count_traced_graphs(case):
+    """Compare a compiled run with an eager one, and return the graphs that it and another compiled run need."""
     graphs = []
 
     def backend(graph, inputs):
         graphs.append(graph)
         return torch._dynamo.lookup_backend("aot_eager")(graph, inputs)
 
-    monkeypatch.setattr(
-        compilation, "_compile", functools.cache(functools.partial(torch.compile, backend=backend, dynamic=False))
-    )
-    changes, names = CASES[case]
-    assert_equal_runs(train(True, **changes), train(False, **changes))
-    train(True, **changes, seed=1)
+    changes, _ = CASES[case]
+    trace = functools.cache(functools.partial(torch.compile, backend=backend, dynamic=False))
+    with patch.object(compilation, "_compile", trace), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "The .grad attribute of a Tensor")
+        assert_equal_runs(train(True, **changes), train(False, **changes))
+        train(True, **changes, seed=1)
+    return len(graphs)
+
+
+@pytest.mark.slow
+def test_traced_passes_equal_eager_ones_and_are_reused(monkeypatch):
+    # The compiler's caches and switches are global, so the result in this process would depend on earlier tests.
+    monkeypatch.delenv("TORCHDYNAMO_DISABLE", raising=False)
+    with start_process() as call:
+        graphs = {case: call(count_traced_graphs, case) for case in CASES}
     # The first block of the module gets an input without a gradient.
-    assert len(graphs) == len(names) + (case == "module")
+    assert graphs == {case: len(names) + (case == "module") for case, (_, names) in CASES.items()}
 
 
 def test_a_changed_loss_is_not_compiled_since_it_may_be_differentiated_twice():
