@@ -60,7 +60,8 @@ def summarize_trace(path: Path, skip_first: bool = False) -> dict[str, Any]:
 
 
 def _summarize(trace: TraceSchema, skip_first: bool) -> dict[str, Any]:
-    load, why = trace.otherData.load, trace.otherData.links or "not recorded"
+    load = trace.otherData.load
+    why = trace.otherData.links or "not recorded"
     if load is None:
         why = "an earlier version of simdist did not record their load"
     return {
